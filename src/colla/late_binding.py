@@ -24,6 +24,11 @@ class LateBound(Generic[T]):
         self._name = name
         self._value: T | None = None
 
+    @property
+    def is_bound(self) -> bool:
+        """Whether `bind` has been called."""
+        return self._value is not None
+
     def bind(self, value: T) -> None:
         """Set the collaborator, which must not be None.
 

@@ -1,8 +1,15 @@
 """The node daemon, which wires the core, storage, network, environments, gateway and API together.
 
-This module owns the startup order: storage, links, core, environments, gateway, API. Shutdown runs in reverse
-order. It also holds the operations that span several components, such as changing the contribution, and the
-periodic tasks. `colla up` runs `run_node`.
+`NodeDaemon.__init__` lists all parts of a node. `NodeDaemon.run` starts their servers and background tasks,
+and stops them again. This module also holds the operations that span several parts, such as changing the
+contribution. `colla up` runs `run_node`.
+
+Invariants:
+- Every field of the daemon is first assigned in a constructor. No part but the core is ever replaced.
+- Parts are closed in the reverse order of their construction, also if the start fails halfway. Only the
+  replicas and the listeners stop earlier.
+
+Source: The layout follows `patroni/__main__.py` in Patroni.
 """
 
 from __future__ import annotations
@@ -15,9 +22,11 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -51,6 +60,7 @@ from colla.core.node import ContributionApplied, Core, SetContribution
 from colla.core.volumes.requests import HandOverVolumes
 from colla.files.atomic_file import write_atomically
 from colla.host.bundle import get_node_platform
+from colla.late_binding import LateBound
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
@@ -119,7 +129,7 @@ from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.storage.durable_files import has_free_space, ignore_disk_full, translate_disk_errors
 from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.storage.record_store import DATABASE, RecordStore
-from colla.node.storage.settings import SettingsStore, apply_platform_defaults, read_node_key
+from colla.node.storage.settings import NodeSettings, SettingsStore, apply_platform_defaults, read_node_key
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.held import HeldSnapshots, ServiceDefinitions
@@ -138,6 +148,8 @@ log = logging.getLogger(__name__)
 RUNTIMES_INTERVAL_S = 10.0
 """How often the node looks for new or upgraded runtimes."""
 VOLUMES_DIRECTORY = VOLUMES_NAME
+OBJECTS_DIRECTORY = "objects"
+BACKUPS_DIRECTORY = "backups"
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """Disk space for the member's own objects, in addition to the space contributed to the group."""
 ADDRESS_CHECK_S = 5.0
@@ -152,35 +164,139 @@ ENVIRONMENTS_WAIT_S = 5.0
 LINK_ALPN = b"colla/1"
 
 
-class NodeDaemon:
-    """A running node of one group, with all of its components. Create it with `NodeDaemon.open`."""
+class ClosablePart(Protocol):
+    """A part of the node that holds something that must be released."""
 
-    upgrader: NodeUpgrader
+    async def close(self) -> None: ...
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.settings = SettingsStore(directory)
-        group = GroupId(bytes.fromhex(self.settings.current.group))
-        self.identity = NodeIdentity(group, read_node_key(directory, self.settings.current))
-        self.node_events = NodeEventLog()
+
+Part = TypeVar("Part", bound=ClosablePart)
+
+
+@dataclass(frozen=True)
+class NodeResources:
+    """What a node must read, lock or bind before it can construct its parts."""
+
+    directory: Path
+    started_s: float
+    settings: SettingsStore
+    identity: NodeIdentity
+    node_events: NodeEventLog
+    corruption: CorruptionMonitor
+    runner: CoreRunner
+    store: RecordStore
+    directory_guard: DirectoryGuard
+    objects: ObjectStore
+    links: IrohLinks
+    addresses_dirty: asyncio.Event
+    """Is set when the links notice that this node's addresses may have changed."""
+
+
+class DaemonBase:
+    """The resources of a node, and the state of the daemon that belongs to none of its parts.
+
+    `NodeComponents` describes the public fields.
+    """
+
+    def __init__(self, resources: NodeResources, stack: contextlib.AsyncExitStack) -> None:
+        self.directory = resources.directory
+        self.settings = resources.settings
+        self.identity = resources.identity
+        self.node_events = resources.node_events
+        self.corruption = resources.corruption
+        self.runner = resources.runner
+        self.core_client = CoreClient(resources.runner)
+        self.objects = resources.objects
         self.operations = OperationRegistry()
         self.service_locks = NamedLocks()
         self.contribution_lock = asyncio.Lock()
         self.domains_lock = asyncio.Lock()
-        self.corruption = CorruptionMonitor(self.node_events.publish)
         self.task_failures = TaskFailureLog()
-        self.runner = IdleCoreRunner() if is_start_check() else CoreRunner()
-        self.core_client = CoreClient(self.runner)
-        self.alerts = AlertService(self)
-        self.started_s = time.time()
+        self.started_s = resources.started_s
         self.stop_requested = asyncio.Event()
         self.keep_replicas = False
         self.archive_on_exit = False
-        self._opened = False
+        self._store = resources.store
+        self._directory_guard = resources.directory_guard
         self._addresses = AddressesChanged(())
-        self._addresses_dirty = asyncio.Event()
+        self._addresses_dirty = resources.addresses_dirty
         self._tasks = BackgroundTasks()
-        self._stack = contextlib.AsyncExitStack()
+        self._stack = stack
+
+    def _own(self, part: Part) -> Part:
+        """Return `part`, which the node will close before all parts that it already owns."""
+        self._stack.push_async_callback(part.close)
+        return part
+
+
+class NodeDaemon(DaemonBase):
+    """A running node of one group, with all of its parts. Create it with `NodeDaemon.open`."""
+
+    def __init__(self, resources: NodeResources, stack: contextlib.AsyncExitStack) -> None:
+        """Construct and connect the parts, and put their cleanup on `stack`. Blocking.
+
+        A part receives the parts above it. If it needs one below it, it receives a function that looks that
+        part up when it is called, and that raises `AttributeError` if this is too early.
+        """
+        super().__init__(resources, stack)
+        directory = self.directory
+        core = self._get_core
+        post = self.runner.post
+        own = self._own
+        # Connections to other nodes. The links close first, because their last messages may need forwarding.
+        upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
+        self.forwarding = own(PacketForwarding(resources.links, CoreForwardingPolicy(core), upload))
+        self.links = own(resources.links)
+        self.rpc = PeerRpc(core, self.links)
+        self.port_mapper = own(self._create_port_mapper())
+        self._publish_port()
+        # The core, which includes the presence and dispatcher agents, and the parts that perform its effects.
+        self.volumes = own(self._create_volume_manager(upload))
+        self.replicas = self._create_replica_manager()
+        self.core = self._make_core()
+        self.fetches = ObjectFetcher(self.identity.node, self.objects, self._open_object_stream)
+        self.alerts = AlertService(self)
+        self.performer = own(self._create_effect_performer())
+        self.monitoring = own(MonitoringService(directory, core, self.rpc, self.replicas, self.core_client))
+        # The repository agent: objects, and the files and snapshots of volumes.
+        self.scrubber = ChunkScrubber(self.objects, directory / OBJECTS_DIRECTORY)
+        self.files = own(self._create_object_service())
+        self.import_service = ImportService(core, self.volumes, self.rpc)
+        self.snapshots = SnapshotClient(core, self.rpc)
+        self.snapshot_service = own(SnapshotService(core, self.volumes, self.snapshots, self.rpc))
+        # Joining the group, and the releases and installers that its nodes share.
+        self.joiner = GroupJoiner(self.settings, directory, self.core_client.submit)
+        self.releases = ReleaseStore(directory, core, self.objects, self.files, self.core_client)
+        self.installer_server = own(InstallerServer(core, self.rpc, self.settings, self.releases))
+        # The user agent: the servers through which people and programs reach the group.
+        resolver = NodeResolver(core, self.links, self.core_client)
+        self.tunnels = self._create_tunnels()
+        self.gateway = own(self._create_gateway(resolver))
+        self.lan_offers = LanOffers(core, self.rpc, lambda: self.gateway.lan_gateway)
+        self.forwards = own(load_port_forwards(directory, resolver, self.tunnels))
+        self.workload_api = own(self._create_workload_api(resolver))
+        self.egress_server = own(self._create_egress_server())
+        self.api = own(LocalApiServer(directory, ROUTES, self))
+        # Backups, the snapshots that this node keeps, and the disk space that they take.
+        self.backups = own(self._create_backup_service())
+        self.recovery = self._create_recovery_service()
+        self.backup_host = self._create_backup_host()
+        self.held_snapshots = self._create_held_snapshots()
+        stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
+        self.snapshot_maintenance = self._create_snapshot_maintenance()
+        self.space = SpaceMonitor(directory, core, self.volumes, self.held_snapshots, self.rpc)
+        # The group's domains.
+        self.https = own(self._create_https_service())
+        # The executor agent: the work before a replica starts, and the commands that run in it.
+        self.custom_environments = CustomEnvironments(self.settings, self.replicas, self.contribute)
+        self.standby = StandbyPreparer(core, self.replicas, self.files.ensure_local, post)
+        self.last_runs = LastRuns(core, directory)
+        self.release_phase = own(self._create_release_phase_runner())
+        self.jobs = JobService(self)
+        self.replica_rpc = self._create_replica_rpc()
+        serve_terminals(self)
+        # Upgrades of this node.
+        self.upgrader = NodeUpgrader(self)
 
     @classmethod
     async def open(cls, directory: Path) -> NodeDaemon:
@@ -189,133 +305,39 @@ class NodeDaemon:
         The node takes no part in the group and serves no requests until `run` is called.
 
         Raises:
-            CollaError: If the settings, keys or database cannot be read, or the port cannot be bound.
+            CollaError: If the settings, keys or database cannot be read, or the port cannot be bound. What
+                has been opened until then is closed first.
         """
-        node = cls(directory)
-        async with contextlib.AsyncExitStack() as stack:
-            await node._open_disk(stack)
-            await node._open_core(stack)
-            node._create_monitoring_service(stack)
-            node._create_servers(stack)
-            await node._create_backup_services(stack)
-            node._create_https_service(stack)
-            node._create_release_phase_runner(stack)
-            node.upgrader = NodeUpgrader(node)
-            node._opened = True
-            node._stack = stack.pop_all()
+        # The stores and the links call the node, which cannot be constructed without them.
+        late_node = LateBound[NodeDaemon]("the node")
+        stack = contextlib.AsyncExitStack()
+        try:
+            node = cls(await _open_resources(directory, late_node, stack), stack)
+        except BaseException:
+            await stack.aclose()
+            raise
+        late_node.bind(node)
         return node
 
-    async def _open_disk(self, stack: contextlib.AsyncExitStack) -> None:
-        self.store = await asyncio.to_thread(
-            RecordStore.open,
-            self.directory / DATABASE,
-            self.node_events.publish,
-            lambda: self.directory_guard.check(),
-        )
-        stack.push_async_callback(self.store.close)
-        self.directory_guard = DirectoryGuard(
-            self.store.lock_path,
-            lambda: abandon_directory(self.directory, self.replicas.list_replica_kinds()),
-        )
-        if not is_start_check():
-            await wait_for_previous_node(self.directory)
-        quota_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
-        self.objects = await ObjectStore.open(
-            self.directory / "objects",
-            quota_bytes,
-            self._on_corrupt_chunk,
-            lambda object_id: self.held_snapshots.needs_object(object_id),
-        )
-        stack.push_async_callback(self.objects.close)
-        self.scrubber = ChunkScrubber(self.objects, self.directory / "objects")
+    # -- construction of the parts --------------------------------------------------------------------------
 
-    async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
-        settings = self.settings
-        post = self.runner.post
-        self.links = await self._bind_links()
-        self.rpc = PeerRpc(lambda: self.core, self.links)
-        upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
-        self.forwarding = PacketForwarding(self.links, CoreForwardingPolicy(lambda: self.core), upload)
-        # The stack closes the links first, because the last messages on a forwarded link need forwarding.
-        stack.push_async_callback(self.forwarding.close)
-        stack.push_async_callback(self.links.close)
-        self.links.set_public_address(settings.current.contribution.address)
-        self.port_mapper = PortMapper(
-            self.links.port, "UDP", self.identity.secret.seed, self.links.set_port_mapping
-        )
-        stack.push_async_callback(self.port_mapper.close)
-        if settings.current.port_mapping:
-            self.port_mapper.start()
-        if settings.current.port != self.links.port:
-            settings.update(port=self.links.port, automatic_port=self.links.port)
-        self.volumes = self._make_volume_manager(upload)
-        stack.push_async_callback(self.volumes.close)
-        run_directory = self.directory / shutdown.RUN_DIRECTORY
-        self.replicas = ReplicaManager(
-            run_directory,
-            self.objects,
-            post,
-            unsandboxed=lambda: self.core.contribution.unsandboxed,
-            command_for_kind=lambda kind: next(
-                (
-                    environment.command
-                    for environment in settings.current.custom_environments
-                    if environment.kind == kind
-                ),
-                (),
-            ),
-            workload_access=lambda token: build_workload_access(run_directory, token),
-            secret=self.identity.secret.seed,
-            volumes=self.volumes,
-            get_allowance=lambda service, creator: self.core.services.executor.get_allowance(
-                self.core.context.find_share_holder(service, creator)
-            ),
-            is_trusted=lambda service: self.core.services.executor.is_trusted(service),
-            own_address=lambda service: self.tunnels.find_own_address(service),
-            find_base_url=lambda service: self.tunnels.find_base_url(service),
-            list_pinned=lambda: self.standby.list_pinned(),
-            launch_stateful=lambda effect: self.release_phase.launch_stateful(effect),
-        )
-        self.core = self._make_core()
-        self.fetches = ObjectFetcher(
-            self.identity.node, self.objects, lambda node: self.links.open_stream(node, OBJECT_STREAM)
-        )
-        self.performer = NodeEffectPerformer(
-            post,
-            self.core.codec,
-            self.links,
-            self.store,
-            self.objects,
-            self.fetches,
-            self.replicas,
-            self.core_client,
-            self.node_events,
-            lambda node: self.core.node_name(node),
-            self.volumes.perform,
-            self.alerts.execute,
-            lambda effect: self.release_phase.run_command(effect),
-        )
-        stack.push_async_callback(self.performer.close)
+    def _get_core(self) -> Core:
+        """Return the current core. A restart replaces it, so a part keeps this function and not the core."""
+        return self.core
 
-    async def _bind_links(self) -> IrohLinks:
-        """Bind the saved UDP port, or another one if it is taken and the owner did not choose it."""
+    def _create_port_mapper(self) -> PortMapper:
+        return PortMapper(self.links.port, "UDP", self.identity.secret.seed, self.links.set_port_mapping)
+
+    def _publish_port(self) -> None:
+        """Ask the router to forward the UDP port if the owner allows that, and save the port if it is new."""
         settings = self.settings.current
-        try:
-            return await IrohLinks.bind(self.identity.secret, settings.port, LINK_ALPN, self, self._is_member)
-        except CollaError as error:
-            # Windows reports a taken or reserved port as `cannot_bind`.
-            if error.code not in ("port_in_use", "cannot_bind") or settings.port != settings.automatic_port:
-                raise
-            reason = error.message
-        links = await IrohLinks.bind(self.identity.secret, 0, LINK_ALPN, self, self._is_member)
-        text = (
-            f"{reason} The node now uses port {links.port}. Update any rule for the old port in your router "
-            "or firewall, and replace unused invites."
-        )
-        self.node_events.publish(LocalEvent("port_moved", text))
-        return links
+        self.links.set_public_address(settings.contribution.address)
+        if settings.port_mapping:
+            self.port_mapper.start()
+        if settings.port != self.links.port:
+            self.settings.update(port=self.links.port, automatic_port=self.links.port)
 
-    def _make_volume_manager(self, upload: UploadLimiter) -> VolumeManager:
+    def _create_volume_manager(self, upload: UploadLimiter) -> VolumeManager:
         def notify(notice: LocalEvent) -> None:
             if known := self.core.catalog.service(notice.service):
                 notice = msgspec.structs.replace(notice, text=f"{known.specification.name}: {notice.text}")
@@ -346,87 +368,86 @@ class NodeDaemon:
                 self.core.contribution.disk_bytes - self.core.objects.holdings.count_bytes_besides_volumes()
             ),
             upload,
-            ServiceDefinitions(lambda: self.core).describe,
+            ServiceDefinitions(self._get_core).describe,
             find_share,
             can_commit=lambda service, standbys: self.core.services.volumes.can_commit(service, standbys),
             can_mount=can_mount,
-            check_directory=self.directory_guard.check,
+            check_directory=self._directory_guard.check,
             share_snapshot=lambda service, entry: self.snapshot_service.share_later(service, entry),
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
-    def _create_monitoring_service(self, stack: contextlib.AsyncExitStack) -> None:
-        self.monitoring = MonitoringService(
-            self.directory, lambda: self.core, self.rpc, self.replicas, self.core_client
+    def _create_replica_manager(self) -> ReplicaManager:
+        def find_custom_command(kind: str) -> tuple[str, ...]:
+            environments = self.settings.current.custom_environments
+            return next((custom.command for custom in environments if custom.kind == kind), ())
+
+        run_directory = self.directory / shutdown.RUN_DIRECTORY
+        return ReplicaManager(
+            run_directory,
+            self.objects,
+            self.runner.post,
+            unsandboxed=lambda: self.core.contribution.unsandboxed,
+            command_for_kind=find_custom_command,
+            workload_access=lambda token: build_workload_access(run_directory, token),
+            secret=self.identity.secret.seed,
+            volumes=self.volumes,
+            get_allowance=lambda service, creator: self.core.services.executor.get_allowance(
+                self.core.context.find_share_holder(service, creator)
+            ),
+            is_trusted=lambda service: self.core.services.executor.is_trusted(service),
+            own_address=lambda service: self.tunnels.find_own_address(service),
+            find_base_url=lambda service: self.tunnels.find_base_url(service),
+            list_pinned=lambda: self.standby.list_pinned(),
+            launch_stateful=lambda effect: self.release_phase.launch_stateful(effect),
         )
-        stack.push_async_callback(self.monitoring.close)
 
-    def _create_servers(self, stack: contextlib.AsyncExitStack) -> None:
-        """Create the servers and clients through which users and workloads reach the node and the group."""
+    async def _open_object_stream(self, node: NodeId) -> LinkStream:
+        return await self.links.open_stream(node, OBJECT_STREAM)
 
-        def core() -> Core:
-            return self.core  # A restart replaces the core, so look it up on each use.
+    def _create_effect_performer(self) -> NodeEffectPerformer:
+        return NodeEffectPerformer(
+            self.runner.post,
+            self.core.codec,
+            self.links,
+            self._store,
+            self.objects,
+            self.fetches,
+            self.replicas,
+            self.core_client,
+            self.node_events,
+            lambda node: self.core.node_name(node),
+            self.volumes.perform,
+            self.alerts.execute,
+            lambda effect: self.release_phase.run_command(effect),
+        )
 
-        links = self.links
+    def _create_object_service(self) -> ObjectService:
+        return ObjectService(
+            self._get_core, self.objects, self.fetches, self.scrubber, self.core_client, self.runner.post
+        )
+
+    def _create_tunnels(self) -> NodeTunnels:
         replicas = self.replicas
-        core_client = self.core_client
-        self.files = ObjectService(
-            core, self.objects, self.fetches, self.scrubber, core_client, self.runner.post
-        )
-        self.releases = ReleaseStore(self.directory, core, self.objects, self.files, core_client)
-        resolver = NodeResolver(core, links, core_client)
-        self.tunnels = tunnels = NodeTunnels(
-            core, links, replicas.endpoint_of, self.volumes, replicas.derive_token, replicas.drainer
-        )
-        self.forwards = load_port_forwards(self.directory, resolver, tunnels)
-        self._create_gateway(resolver, tunnels)
-        self.jobs = JobService(self)
-        self.replica_rpc = ReplicaRpc(
-            core,
-            links,
-            self.rpc,
-            replicas,
-            core_client.submit,
-            self.jobs.start_run,
-            lambda service, release: self.release_phase.outputs.read(service, release),
-            lambda: self.standby.report_readiness(self.last_runs.update()),
-        )
-        self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.runner.post)
-        self.last_runs = LastRuns(core, self.directory)
-        serve_terminals(self)
-        self.workload_api = WorkloadApiServer(
-            core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
-        )
-        self.import_service = ImportService(core, self.volumes, self.rpc)
-        self.snapshots = SnapshotClient(core, self.rpc)
-        self.snapshot_service = SnapshotService(core, self.volumes, self.snapshots, self.rpc)
-        self.egress_server = EgressServer(
-            core,
-            replicas,
-            self.forwards.connect,
-            links.list_own_hosts,
+        return NodeTunnels(
+            self._get_core,
+            self.links,
+            replicas.endpoint_of,
             self.volumes,
-            tunnels.oidc.open_back_channel,
-            tunnels.open_to_self,
+            replicas.derive_token,
+            replicas.drainer,
         )
-        self.installer_server = InstallerServer(core, self.rpc, self.settings, self.releases)
-        self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
-        self.joiner = GroupJoiner(self.settings, self.directory, core_client.submit)
-        self.api = LocalApiServer(self.directory, ROUTES, self)
-        servers = (self.gateway, self.forwards, self.workload_api, self.egress_server)
-        for part in (self.files, self.snapshot_service, self.installer_server, *servers, self.api):
-            stack.push_async_callback(part.close)
 
-    def _create_gateway(self, resolver: NodeResolver, tunnels: NodeTunnels) -> None:
+    def _create_gateway(self, resolver: NodeResolver) -> GatewayListeners:
         dashboard = DashboardServer(ROUTES, self)
-        self.gateway: GatewayListeners = GatewayListeners(
+        return GatewayListeners(
             resolver,
-            tunnels,
+            self.tunnels,
             self.node_events.publish,
             self.monitoring.add_metrics_page(dashboard.handle_request),
             dashboard.handle_remote_request,
             NodeAccessTokens(
-                lambda: self.core,
+                self._get_core,
                 multicast=self.settings.current.lan_discovery,
                 icons=dashboard.fetch_icon,
                 post=self.runner.post,
@@ -435,17 +456,34 @@ class NodeDaemon:
             create_public_traffic(self.settings.current.public_gateway, self.directory),
             self.monitoring.requests,
         )
-        self.lan_offers = LanOffers(lambda: self.core, self.rpc, lambda: self.gateway.lan_gateway)
 
-    async def _create_backup_services(self, stack: contextlib.AsyncExitStack) -> None:
-        def core() -> Core:
-            return self.core
+    def _create_workload_api(self, resolver: NodeResolver) -> WorkloadApiServer:
+        return WorkloadApiServer(
+            self._get_core,
+            self.replicas,
+            self.core_client,
+            self.node_events,
+            self.files,
+            resolver,
+            self.volumes,
+        )
 
-        reader = CommittedStateReader(core, self.volumes, self.rpc, self.core_client)
-        self.backups = BackupService(
-            self.directory / "backups",
-            core,
-            reader,
+    def _create_egress_server(self) -> EgressServer:
+        return EgressServer(
+            self._get_core,
+            self.replicas,
+            self.forwards.connect,
+            self.links.list_own_hosts,
+            self.volumes,
+            self.tunnels.oidc.open_back_channel,
+            self.tunnels.open_to_self,
+        )
+
+    def _create_backup_service(self) -> BackupService:
+        return BackupService(
+            self.directory / BACKUPS_DIRECTORY,
+            self._get_core,
+            CommittedStateReader(self._get_core, self.volumes, self.rpc, self.core_client),
             self.rpc,
             self.objects,
             self.files,
@@ -453,39 +491,31 @@ class NodeDaemon:
             self.node_events.publish,
             self.runner.post,
         )
-        stack.push_async_callback(self.backups.close)
-        self.recovery = RecoveryService(
-            self.directory / "backups", core, self.backups, self.files, self.core_client
+
+    def _create_recovery_service(self) -> RecoveryService:
+        return RecoveryService(
+            self.directory / BACKUPS_DIRECTORY, self._get_core, self.backups, self.files, self.core_client
         )
+
+    def _create_backup_host(self) -> BackupHost:
         with translate_disk_errors(directory := self.directory / HOSTED_BACKUPS_NAME):
-            store = await asyncio.to_thread(HostedRepositoryStore, directory)
-        self.backup_host = BackupHost(store, core, self.rpc, self.runner.post)
-        self.held_snapshots = HeldSnapshots(
-            self.directory, core, self.volumes, self.objects, self.files, self.rpc, self.runner.post
-        )
-        stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
-        self.space = SpaceMonitor(self.directory, core, self.volumes, self.held_snapshots, self.rpc)
-        self.snapshot_maintenance = SnapshotMaintenance(
-            core, self.held_snapshots, self.snapshots, self.core_client, self.runner.post
+            store = HostedRepositoryStore(directory)
+        return BackupHost(store, self._get_core, self.rpc, self.runner.post)
+
+    def _create_held_snapshots(self) -> HeldSnapshots:
+        return HeldSnapshots(
+            self.directory, self._get_core, self.volumes, self.objects, self.files, self.rpc, self.runner.post
         )
 
-    def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
-        self.release_phase = ReleasePhaseRunner(
-            self.directory / "release-output",
-            lambda: self.core,
-            self.replicas,
-            self.volumes,
-            self.files,
-            self.snapshot_service,
-            self.core_client.submit,
-            self.runner.post,
+    def _create_snapshot_maintenance(self) -> SnapshotMaintenance:
+        return SnapshotMaintenance(
+            self._get_core, self.held_snapshots, self.snapshots, self.core_client, self.runner.post
         )
-        stack.push_async_callback(self.release_phase.close)
 
-    def _create_https_service(self, stack: contextlib.AsyncExitStack) -> None:
-        self.https = HttpsService(
+    def _create_https_service(self) -> HttpsService:
+        return HttpsService(
             self.directory / "https",
-            lambda: self.core,
+            self._get_core,
             self.links,
             self.rpc,
             self.settings,
@@ -494,11 +524,34 @@ class NodeDaemon:
             self.forwards,
             self.node_events.publish,
         )
-        stack.push_async_callback(self.https.close)
+
+    def _create_release_phase_runner(self) -> ReleasePhaseRunner:
+        return ReleasePhaseRunner(
+            self.directory / "release-output",
+            self._get_core,
+            self.replicas,
+            self.volumes,
+            self.files,
+            self.snapshot_service,
+            self.core_client.submit,
+            self.runner.post,
+        )
+
+    def _create_replica_rpc(self) -> ReplicaRpc:
+        return ReplicaRpc(
+            self._get_core,
+            self.links,
+            self.rpc,
+            self.replicas,
+            self.core_client.submit,
+            self.jobs.start_run,
+            self.release_phase.outputs.read,
+            lambda: self.standby.report_readiness(self.last_runs.update()),
+        )
 
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
         listed = self.objects.list_objects()
-        durable = self.store.load()
+        durable = self._store.load()
         founding = reconcile_founding_records(
             self.directory, self.identity.group, durable, self.node_events.publish
         )
@@ -589,9 +642,7 @@ class NodeDaemon:
             for warning in await self.forwards.reopen_shared():
                 self.node_events.publish(LocalEvent("forward_not_reopened", warning))
             self.https.start()
-            spawn(
-                partial(follow_public_relays, lambda: self.core, self.settings, self.links.set_public_relays)
-            )
+            spawn(partial(follow_public_relays, self._get_core, self.settings, self.links.set_public_relays))
             spawn(self._resolve_configured_names)
             await self.monitoring.start()
             await self.api.start()
@@ -629,8 +680,8 @@ class NodeDaemon:
     def _start_tasks_that_need_the_core(self) -> None:
         spawn = self._tasks.spawn_restarting
         spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
-        spawn(partial(enforce_memory_totals, self.replicas, lambda: self.core))
-        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.space_limiter, self.runner.post))
+        spawn(partial(enforce_memory_totals, self.replicas, self._get_core))
+        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.budget, self.runner.post))
         spawn(self.standby.run)
         spawn(self.last_runs.run)
         spawn(self.replicas.follow_installed_tools)
@@ -880,7 +931,7 @@ class NodeDaemon:
         """Stop the node if its directory is gone, and restart a read-only core when there is space again."""
         while True:
             await sleep_until_tick(DISK_CHECK_S)
-            await asyncio.to_thread(self.directory_guard.check)
+            await asyncio.to_thread(self._directory_guard.check)
             read_only_core = self.core
             try:
                 has_space = read_only_core.own.disk_full and await asyncio.to_thread(
@@ -920,7 +971,7 @@ class NodeDaemon:
             await discovery.close()
 
     async def _choose_site(self) -> None:
-        site = await choose_site(lambda: self.core, self.links, self.runner.post)
+        site = await choose_site(self._get_core, self.links, self.runner.post)
         self.settings.update(site=site)
         self.runner.post(SiteChosen(site))
 
@@ -935,67 +986,9 @@ class NodeDaemon:
             with contextlib.suppress(CollaError):
                 await self.files.rewrap_for_new_nodes()
 
-    def _on_corrupt_chunk(self, corrupt_chunk: ChunkCorruption) -> None:
-        self.corruption.on_corrupt_chunk(corrupt_chunk)
-        if not self._opened:
-            # The corruption was found while opening the store, so the core will not count these objects as
-            # held.
-            return
-        for object_id in corrupt_chunk.objects:
-            self.runner.post(ObjectCorrupted(object_id, corrupt_chunk.reason))
+    # -- streams from other nodes ---------------------------------------------------------------------------
 
-    # -- callbacks from the links (`LinkEvents`) ------------------------------------------------------------
-
-    def _is_member(self, node: NodeId) -> bool:
-        return self._opened and self.core.membership.node(node) is not None
-
-    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
-        """Send a QUIC packet of this node, or a batch of them, through `peer`'s forwarder, if it has one."""
-        self.forwarding.send_own_packet(peer, payload, is_batch)
-
-    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Notify the core (the node's state machine) that a connection to `peer` has opened."""
-        self.runner.post(LinkOpened(peer, addresses))
-
-    def on_link_closed(self, peer: NodeId, reason: str) -> None:
-        """Notify the core (the node's state machine) that the connection to `peer` has closed."""
-        self.runner.post(LinkClosed(peer, reason))
-
-    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
-        """Decode a message from `peer` and pass it to the core (the node's state machine).
-
-        A malformed message closes the connection. One of an unknown type, or with an unknown value, is logged
-        and ignored.
-        """
-        try:
-            message, proof = self.core.codec.decode_frame(frame)
-        except UnknownMessageError as error:
-            log.info(
-                "ignoring an unknown message from %s, which may run a newer version: %s",
-                peer.hex()[:10],
-                error,
-            )
-        except ValueError as error:
-            log.warning("disconnecting %s after a malformed frame: %s", peer.hex()[:10], error)
-            self.links.close_link(peer, "malformed frame")
-        else:
-            self.runner.post(MessageReceived(peer, message, proof))
-
-    def on_dial_slow(self, peer: NodeId) -> None:
-        """Notify the core (the node's state machine) that dialing `peer` is slow, possibly because of NAT."""
-        self.runner.post(DialSlow(peer))
-        self.forwarding.on_dial_slow(peer)
-        self.port_mapper.refresh()
-
-    def on_addresses_changed(self) -> None:
-        """Wake the task that compares this node's network addresses with those last reported to the group.
-
-        The network layer calls this when it notices a change, so that the task does not wait for its next
-        poll.
-        """
-        self._addresses_dirty.set()
-
-    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+    def serve_stream(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
         """Start a background task that serves a byte stream that another node has opened.
 
         `kind` selects the handler: object downloads, tunnels to replicas, volume replication, RPCs or
@@ -1017,6 +1010,153 @@ class NodeDaemon:
             self.forwarding.accept_stream(peer, kind, stream)
         else:
             self._tasks.spawn(stream.abort())
+
+
+class LinkEventHandler:
+    """Passes the events of the links on to the core and to the node's parts. It implements `LinkEvents`."""
+
+    def __init__(self, runner: CoreRunner, node: LateBound[NodeDaemon]) -> None:
+        self._runner = runner
+        self._node = node
+        self.addresses_dirty = asyncio.Event()
+
+    def is_member(self, node: NodeId) -> bool:
+        """Return whether `node` belongs to the group."""
+        # A start that fails leaves the node unbound, and peers can connect until its links have closed.
+        return self._node.is_bound and self._node.get().core.membership.node(node) is not None
+
+    def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
+        """Notify the core (the node's state machine) that a connection to `peer` has opened."""
+        self._runner.post(LinkOpened(peer, addresses))
+
+    def on_link_closed(self, peer: NodeId, reason: str) -> None:
+        """Notify the core (the node's state machine) that the connection to `peer` has closed."""
+        self._runner.post(LinkClosed(peer, reason))
+
+    def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
+        """Decode a message from `peer` and pass it to the core (the node's state machine).
+
+        A malformed message closes the connection. One of an unknown type, or with an unknown value, is logged
+        and ignored.
+        """
+        try:
+            message, proof = self._node.get().core.codec.decode_frame(frame)
+        except UnknownMessageError as error:
+            log.info(
+                "ignoring an unknown message from %s, which may run a newer version: %s",
+                peer.hex()[:10],
+                error,
+            )
+        except ValueError as error:
+            log.warning("disconnecting %s after a malformed frame: %s", peer.hex()[:10], error)
+            self._node.get().links.close_link(peer, "malformed frame")
+        else:
+            self._runner.post(MessageReceived(peer, message, proof))
+
+    def on_dial_slow(self, peer: NodeId) -> None:
+        """Notify the core (the node's state machine) that dialing `peer` is slow, possibly because of NAT."""
+        self._runner.post(DialSlow(peer))
+        node = self._node.get()
+        node.forwarding.on_dial_slow(peer)
+        node.port_mapper.refresh()
+
+    def on_addresses_changed(self) -> None:
+        """Wake the task that compares this node's network addresses with those last reported to the group.
+
+        The network layer calls this when it notices a change, so that the task does not wait for its next
+        poll.
+        """
+        self.addresses_dirty.set()
+
+    def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
+        """Let the node serve a byte stream that another node has opened."""
+        self._node.get().serve_stream(peer, kind, stream)
+
+    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Send a QUIC packet of this node, or a batch of them, through `peer`'s forwarder, if it has one."""
+        self._node.get().forwarding.send_own_packet(peer, payload, is_batch)
+
+
+async def _open_resources(
+    directory: Path, node: LateBound[NodeDaemon], stack: contextlib.AsyncExitStack
+) -> NodeResources:
+    """Read the settings, open the stores and bind the UDP port.
+
+    The cleanup of the stores goes on `stack`. The caller must close the links.
+    """
+    settings = SettingsStore(directory)
+    group = GroupId(bytes.fromhex(settings.current.group))
+    identity = NodeIdentity(group, read_node_key(directory, settings.current))
+    started_s = time.time()
+    node_events = NodeEventLog()
+    corruption = CorruptionMonitor(node_events.publish)
+    runner = IdleCoreRunner() if is_start_check() else CoreRunner()
+
+    # The store locks the file that the guard watches, and calls the guard after each commit.
+    guard = LateBound[DirectoryGuard]("the directory guard")
+    store = await asyncio.to_thread(
+        RecordStore.open, directory / DATABASE, node_events.publish, lambda: guard.get().check()
+    )
+    stack.push_async_callback(store.close)
+    guard.bind(
+        DirectoryGuard(
+            store.lock_path, lambda: abandon_directory(directory, node.get().replicas.list_replica_kinds())
+        )
+    )
+    if not is_start_check():
+        await wait_for_previous_node(directory)
+
+    def on_corrupt_chunk(corrupt_chunk: ChunkCorruption) -> None:
+        corruption.on_corrupt_chunk(corrupt_chunk)
+        # The core never counts an object as held if its corruption is found while the store opens.
+        if node.is_bound:
+            for object_id in corrupt_chunk.objects:
+                runner.post(ObjectCorrupted(object_id, corrupt_chunk.reason))
+
+    objects = await ObjectStore.open(
+        directory / OBJECTS_DIRECTORY,
+        settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES,
+        on_corrupt_chunk,
+        lambda object_id: node.get().held_snapshots.needs_object(object_id),
+    )
+    stack.push_async_callback(objects.close)
+
+    link_events = LinkEventHandler(runner, node)
+    links = await _bind_links(settings.current, identity, link_events, node_events)
+    return NodeResources(
+        directory,
+        started_s,
+        settings,
+        identity,
+        node_events,
+        corruption,
+        runner,
+        store,
+        guard.get(),
+        objects,
+        links,
+        link_events.addresses_dirty,
+    )
+
+
+async def _bind_links(
+    settings: NodeSettings, identity: NodeIdentity, events: LinkEventHandler, node_events: NodeEventLog
+) -> IrohLinks:
+    """Bind the saved UDP port, or another one if it is taken and the owner did not choose it."""
+    try:
+        return await IrohLinks.bind(identity.secret, settings.port, LINK_ALPN, events, events.is_member)
+    except CollaError as error:
+        # Windows reports a taken or reserved port as `cannot_bind`.
+        if error.code not in ("port_in_use", "cannot_bind") or settings.port != settings.automatic_port:
+            raise
+        reason = error.message
+    links = await IrohLinks.bind(identity.secret, 0, LINK_ALPN, events, events.is_member)
+    text = (
+        f"{reason} The node now uses port {links.port}. Update any rule for the old port in your router "
+        "or firewall, and replace unused invites."
+    )
+    node_events.publish(LocalEvent("port_moved", text))
+    return links
 
 
 async def run_node(directory: Path, restart: Callable[[], object], *, after_upgrade: bool = False) -> int:

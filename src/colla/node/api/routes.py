@@ -135,7 +135,7 @@ ALLOWED_HOSTS: Final = ("colla", "localhost", "127.0.0.1")
 
 
 class NodeComponents(Protocol):
-    """The components of the running node that API handlers may use."""
+    """The components of the running node that API handlers may use. `NodeDaemon` implements it."""
 
     directory: Path
     """The group directory on this node."""
