@@ -51,7 +51,7 @@ _PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
 CredentialSource = Literal["header", "basic", "cookie", "none"]
 
 
-class TokenHolder(msgspec.Struct, frozen=True):
+class TokenHolder(msgspec.Struct, frozen=True, kw_only=True):
     """The holder of a valid access token. If `services` is empty, only `is_admitted` limits it.
 
     Attributes:
@@ -75,9 +75,9 @@ class TokenHolder(msgspec.Struct, frozen=True):
     lan_name: str = ""
     sees_dashboard: bool = False
     operator_host: str = ""
-    is_admitted: Callable[[ServiceId], bool] = lambda service: True
+    is_admitted: Callable[[ServiceId], bool]
     has_lan_password: bool = False
-    report_use: Callable[[], None] = lambda: None
+    report_use: Callable[[], None]
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""

@@ -7,6 +7,7 @@ import re
 import socket
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -33,10 +34,13 @@ GROUP_NAME = "colla-abcdefgh.local"
 NAME = "colla-ofsesame.local"
 OTHER_NAME = "colla-ofothers.local"
 ENDED_NAME = "colla-hasended.local"
+make_holder = partial(
+    TokenHolder, group="circle", expires_s=1e10, is_admitted=lambda service: True, report_use=lambda: None
+)
 HOLDERS = {
-    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10, lan_name=NAME, has_lan_password=True),
-    "all": TokenHolder("all", "circle", (), 1e10, lan_name=OTHER_NAME, has_lan_password=True),
-    "for-https": TokenHolder("all", "circle", (), 1e10),
+    "sesame": make_holder(name="<phone>", services=(b"wiki",), lan_name=NAME, has_lan_password=True),
+    "all": make_holder(name="all", services=(), lan_name=OTHER_NAME, has_lan_password=True),
+    "for-https": make_holder(name="all", services=()),
 }
 BASIC = "Basic " + b64encode(b"me:sesame").decode()
 

@@ -183,7 +183,11 @@ class NodeAccessTokens:
         )
         expires_s = None if grant.sliding else token.expires_s
         return TokenHolder(
-            *(grant.name, group, grant.services, expires_s, core.member_name(token.member)),
+            name=grant.name,
+            group=group,
+            services=grant.services,
+            expires_s=expires_s,
+            member=core.member_name(token.member),
             report_use=partial(self._report_use, token.id),
             sees_dashboard=token.opens_dashboard,
             lan_name=derive_token_lan_name(core.identity.group, token.id),
