@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT_CLASSES = {"node/daemon.py": "NodeDaemon"}
+ROOT_CLASSES = {"core/node.py": "Core", "node/daemon.py": "NodeDaemon"}
 """The class that each module, relative to `src/colla`, uses to connect the parts."""
 
 
