@@ -85,7 +85,7 @@ def serve_source(directory: Path, plain: Path, ports: Connection) -> None:
 
 
 async def _serve_source(directory: Path, plain: Path, ports: Connection) -> None:
-    store = await ObjectStore.open(directory, QUOTA_BYTES, print, lambda _: False)
+    store = await ObjectStore.open(directory, LIMIT_BYTES, print, lambda _: False)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await serve_objects(TcpStream(reader, writer), store)
@@ -129,7 +129,7 @@ def put(source: Path, place: Path, *, encrypted: bool = False) -> Timed:
     """Time a resumable put into an empty store, as `colla object put` does it."""
 
     async def run() -> float:
-        store = await ObjectStore.open(place, QUOTA_BYTES, print, lambda _: False)
+        store = await ObjectStore.open(place, LIMIT_BYTES, print, lambda _: False)
         start = time.perf_counter()
         await store.put(source, encrypted=encrypted)
         took = time.perf_counter() - start
@@ -162,7 +162,7 @@ def fetch(port: int, object_id: ObjectId, place: Path, target: Path | None = Non
         return TcpStream(*await asyncio.open_connection("127.0.0.1", port, limit=BLOCK))
 
     async def run() -> float:
-        store = await ObjectStore.open(place, QUOTA_BYTES, print, lambda _: False)
+        store = await ObjectStore.open(place, LIMIT_BYTES, print, lambda _: False)
         start = time.perf_counter()
         await fetch_object(object_id, [HOLDER], open_stream, store)
         if target is not None:
@@ -232,7 +232,7 @@ async def measure(directory: Path, mebibytes: int, repeat: int) -> None:
         for _ in range(mebibytes):
             file.write(random.randbytes(BLOCK))
     site, site_size = _make_site(directory / "site", random)
-    store = await ObjectStore.open(directory / "holder", QUOTA_BYTES, print, lambda _: False)
+    store = await ObjectStore.open(directory / "holder", LIMIT_BYTES, print, lambda _: False)
     large_object = (await store.put(large)).object
     site_object = (await store.put(site)).object
     near, far = multiprocessing.Pipe()

@@ -681,7 +681,7 @@ class NodeDaemon(DaemonBase):
         spawn = self._tasks.spawn_restarting
         spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
         spawn(partial(enforce_memory_totals, self.replicas, self._get_core))
-        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.budget, self.runner.post))
+        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.space_limiter, self.runner.post))
         spawn(self.standby.run)
         spawn(self.last_runs.run)
         spawn(self.replicas.follow_installed_tools)

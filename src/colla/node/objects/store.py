@@ -426,7 +426,7 @@ class ObjectStore:
     async def open(
         cls,
         directory: Path,
-        quota_bytes: int,
+        limit_bytes: int,
         on_corruption: Callable[[ChunkCorruption], None],
         is_needed: Callable[[ObjectId], bool],
     ) -> ObjectStore:

@@ -52,9 +52,9 @@ class StoreFactory:
         self.opened_stores: list[ObjectStore] = []
         self.damage: list[ChunkCorruption] = []
 
-    async def open(self, name: str = "store", quota_bytes: int = GIB) -> ObjectStore:
+    async def open(self, name: str = "store", limit_bytes: int = GIB) -> ObjectStore:
         store = await ObjectStore.open(
-            self.directory / name, quota_bytes, self.damage.append, lambda _: False
+            self.directory / name, limit_bytes, self.damage.append, lambda _: False
         )
         self.opened_stores.append(store)
         return store
