@@ -174,7 +174,7 @@ Part = TypeVar("Part", bound=ClosablePart)
 
 
 @dataclass(frozen=True)
-class NodeResources:
+class DaemonResources:
     """What a node must read, lock or bind before it can construct its parts."""
 
     directory: Path
@@ -198,7 +198,7 @@ class DaemonBase:
     `NodeComponents` describes the public fields.
     """
 
-    def __init__(self, resources: NodeResources, stack: contextlib.AsyncExitStack) -> None:
+    def __init__(self, resources: DaemonResources, stack: contextlib.AsyncExitStack) -> None:
         self.directory = resources.directory
         self.settings = resources.settings
         self.identity = resources.identity
@@ -232,7 +232,7 @@ class DaemonBase:
 class NodeDaemon(DaemonBase):
     """A running node of one group, with all of its parts. Create it with `NodeDaemon.open`."""
 
-    def __init__(self, resources: NodeResources, stack: contextlib.AsyncExitStack) -> None:
+    def __init__(self, resources: DaemonResources, stack: contextlib.AsyncExitStack) -> None:
         """Construct and connect the parts, and put their cleanup on `stack`. Blocking.
 
         A part receives the parts above it. If it needs one below it, it receives a function that looks that
@@ -1079,7 +1079,7 @@ class LinkEventHandler:
 
 async def _open_resources(
     directory: Path, node: LateBound[NodeDaemon], stack: contextlib.AsyncExitStack
-) -> NodeResources:
+) -> DaemonResources:
     """Read the settings, open the stores and bind the UDP port.
 
     The cleanup of the stores goes on `stack`. The caller must close the links.
@@ -1123,7 +1123,7 @@ async def _open_resources(
 
     link_events = LinkEventHandler(runner, node)
     links = await _bind_links(settings.current, identity, link_events, node_events)
-    return NodeResources(
+    return DaemonResources(
         directory,
         started_s,
         settings,
