@@ -718,6 +718,11 @@ PYTHON_UNSUPPORTED: Final = FindingKind("python_unsupported", dismissal=None, gr
 RELEASE_AVAILABLE: Final = FindingKind("release_available", dismissal=None, grouping=None)
 RELEASE_CHECK_FAILING: Final = FindingKind("release_check_failing", dismissal=None, grouping=None)
 RELEASE_NOT_IN_FORCE: Final = FindingKind("release_not_in_force", dismissal=None, grouping=None)
+RELEASE_PUBLISHER_GONE: Final = FindingKind(
+    "release_publisher_gone",
+    dismissal=Dismissal("former-publisher", "subject", is_settled=False),
+    grouping=None,
+)
 UPGRADE_FAILED: Final = FindingKind("upgrade_failed", dismissal=None, grouping=None, panel="upgrade")
 UPGRADE_STALLED: Final = FindingKind("upgrade_stalled", dismissal=None, grouping=None, panel="upgrade")
 

@@ -108,6 +108,26 @@ async def test_the_withdrawal_of_the_running_release_is_reported(node: NodeDaemo
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
 
+async def test_the_owner_may_trust_a_former_publisher_until_the_release_is_withdrawn(
+    node: NodeDaemon, tmp_path: Path
+) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    (published,), _ = await node.releases.publish([bundle])
+    former_node = NodeId(bytes(32))
+    node.releases.consent.accept(replace(published.body, node=former_node), build_version())
+    async with Client(node.directory) as client:
+
+        async def list_release_warnings() -> list[str]:
+            findings = (await client.get_status()).findings
+            return [finding.code for finding in findings if finding.code.startswith("release_")]
+
+        assert await list_release_warnings() == ["release_publisher_gone"]
+        await client.dismiss_warnings("former-publisher")
+        assert await list_release_warnings() == []
+        await client.withdraw_release(build_version())
+        assert await list_release_warnings() == ["release_not_in_force"]
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("policy", ["ask", "automatic"])
 async def test_a_release_that_ran_but_was_not_installed_is_reported(

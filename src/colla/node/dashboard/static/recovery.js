@@ -21,7 +21,7 @@ const labels = {
     + 'so keep it like a password, and away from this computer.',
   file: id => `Recovery file ${id.slice(0, 8)}`,
   saved: ({ node, saved_s }) =>
-    `Saved ${formatTime(saved_s)} on ${node}. It ends if that computer is removed as lost or stolen.`,
+    `Saved ${formatTime(saved_s)} on ${node}. It ends if that computer is removed as possibly stolen.`,
   confirmRevoke: 'Revoke this file? It can then no longer add a computer or open your backups.',
   revoked: 'The file is revoked.',
   save: 'Save a recovery file',

@@ -10,7 +10,7 @@ from colla.core.members.releases import PublishedRelease, ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
 from colla.model import finding_kinds as kinds
-from colla.model.findings import Finding, Fix
+from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import NodeId
 from colla.model.versions import is_newer
 from colla.node.install.upgrades.release_store import ReleaseStore
@@ -119,20 +119,34 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
     core = node.core
     accepted = node.releases.consent.current.accepted
     return [
-        Finding(
-            "warning",
-            kinds.RELEASE_NOT_IN_FORCE.code,
-            f"This node accepted colla {release.version} from the node "
-            f"{describe_publishing_node(core, release)}. "
-            "That release was withdrawn, or that node no longer belongs to an administrator.",
-            "If you do not trust it, reinstall this account, because the release could change anything in "
-            "it. Otherwise ask an administrator for a new release.",
-        )
+        _warn_about_release(core, release)
         for release in accepted
         if not is_newer(build_version(), release.version)
         and core.joined
         and not core.members.releases.is_in_force(release)
     ]
+
+
+def _warn_about_release(core: Core, release: ReleaseBody) -> Finding:
+    accepted = (
+        f"This node accepted colla {release.version} from the node {describe_publishing_node(core, release)}"
+    )
+    reinstall = "If you do not trust it, reinstall this account, because it could change anything there."
+    if core.members.releases.is_withdrawn(release.version):
+        return Finding(
+            "warning",
+            kinds.RELEASE_NOT_IN_FORCE.code,
+            f"{accepted}. That release was withdrawn.",
+            f"{reinstall} Otherwise ask an administrator for a new release.",
+        )
+    # Every administrator leaves some day, and only the node's owner can judge whether that is suspicious.
+    return Finding(
+        "warning",
+        kinds.RELEASE_PUBLISHER_GONE.code,
+        f"{accepted}, which no longer belongs to an administrator.",
+        f"That is normal after the publisher has left or stepped down. The release stays. {reinstall}",
+        subject=Subject(bytes.fromhex(release.bundle.sha256)),
+    )
 
 
 def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
