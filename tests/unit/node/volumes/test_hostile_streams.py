@@ -108,7 +108,7 @@ async def test_standby_refuses_a_primary_that_breaks_the_protocol(victim: Volume
 FROM_A_STANDBY = {
     "acknowledgment of an unsent write": [wire.TransactionAck(1)],
     "repeated acknowledgment": [wire.TransactionAck(0)] * 2,
-    "more replies than queries": [wire.RoomReply(0, 0)] * 2,
+    "more replies than queries": [wire.SpaceReply(0, 0)] * 2,
     "other message": [UNEXPECTED],
 }
 

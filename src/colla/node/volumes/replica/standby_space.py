@@ -17,7 +17,7 @@ LAGGING_STATES = 2
 
 
 class StandbySpace(NamedTuple):
-    """One standby's answer to a `RoomQuery`.
+    """One standby's answer to a `SpaceQuery`.
 
     Attributes:
         measurement: The latest value of `QuorumSpace.measurement` that it reflects.

@@ -181,7 +181,7 @@ class ChunkTransfer:
                 value gives way to one with a higher value.
 
         Raises:
-            CollaError: `disk_full` if there is no room for staged chunks on this node, or the disk failed.
+            CollaError: `disk_full` if this node has no space available for the chunks, or the disk failed.
         """
         if not self._queues:
             return
@@ -197,7 +197,7 @@ class ChunkTransfer:
             return True
         await self._wait_for_backlog(backlog_s)
         chunks = await asyncio.to_thread(_split_into_chunks, data)
-        if not await self.has_anonymous_allowance(len(chunks) * BLOCK_BYTES):
+        if not await self.fits_anonymous_limit(len(chunks) * BLOCK_BYTES):
             return False
         if not self._has_spare_space(len(chunks)):
             return False
@@ -208,7 +208,7 @@ class ChunkTransfer:
         self._announce(names, is_anonymous=True)
         return True
 
-    async def has_anonymous_allowance(self, size_bytes: int) -> bool:
+    async def fits_anonymous_limit(self, size_bytes: int) -> bool:
         """Return whether this much more fits into `ANONYMOUS_BYTES_MAX`. Raises the store's `CollaError`."""
         volume_replica = self.volume_replica
         chunks_max = (ANONYMOUS_BYTES_MAX - size_bytes) // BLOCK_BYTES
@@ -400,11 +400,11 @@ class ChunkTransfer:
             missing = await volume_replica.run(partial(volume_replica.store.chunks.find_missing, claimed))
             chunks = list((await self._fetch_once(primary, missing)).values())
             if not notice.is_anonymous:
-                await self._stage_if_room(chunks)
+                await self._stage_unless_full(chunks)
             elif await self._stage_in_spare_space(chunks):
                 self.on_stored()
 
-    async def _stage_if_room(self, chunks: list[VolumeChunk]) -> None:
+    async def _stage_unless_full(self, chunks: list[VolumeChunk]) -> None:
         volume_replica = self.volume_replica
         try:
             await self._stage(chunks)
@@ -412,7 +412,9 @@ class ChunkTransfer:
             if error.code != "disk_full":
                 raise
             # The delta that needs these chunks fetches them again, and reports if it does not fit either.
-            log.info("volume of %s: no room to pre-copy: %s", short_id(volume_replica.service), error.message)
+            log.info(
+                "volume of %s: no space to pre-copy: %s", short_id(volume_replica.service), error.message
+            )
             self._staging_from_s = time.monotonic() + STAGING_PAUSE_S
         self.on_stored()
 
@@ -458,7 +460,7 @@ class ChunkTransfer:
             while remaining:
                 found.update(fetched := await self._fetch_once(sender, self._take_request(remaining)))
                 if time.monotonic() > max(began_s + STAGE_FETCHED_AFTER_S, self._staging_from_s):
-                    await self._stage_if_room(list(fetched.values()))
+                    await self._stage_unless_full(list(fetched.values()))
                 on_progress()
 
         await run_all(*(work() for _ in range(PARALLEL_REQUESTS)))

@@ -166,7 +166,7 @@ class DeltaReceiver:
     Raises:
         MalformedMessageError: The peer broke the protocol, or its rows do not have the announced digest.
         OSError: The link failed.
-        CollaError: The disk failed or has no room.
+        CollaError: The disk failed or is full.
     """
 
     def __init__(
@@ -195,7 +195,7 @@ class DeltaReceiver:
         Raises:
             MalformedMessageError: The sender breaks the protocol.
             OSError: The stream breaks off or times out.
-            CollaError: The store has no room or has failed.
+            CollaError: The store is full or has failed.
         """
         volume_replica = self._volume_replica
         await volume_replica.refresh_and_sync()
@@ -267,7 +267,7 @@ class DeltaReceiver:
         try:
             await write_difference(volume_replica, base, self.on_progress)
         except (CollaError, MalformedMessageError):
-            volume_replica.needs_comparison = True  # That needs neither the old version nor room for it.
+            volume_replica.needs_comparison = True  # That needs neither the old version nor space for it.
             raise
 
     async def apply(

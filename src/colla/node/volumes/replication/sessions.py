@@ -74,8 +74,8 @@ If a faster standby stalls, one write waits this much longer, and the next commi
 """
 ROOM_QUERY_INTERVAL_S = 2.0
 """The least time between two queries that no write waits for."""
-ROOM_TOLERANCE = 1 / 256
-"""A standby does not announce smaller changes of its room, because a disk's free space never rests."""
+SPACE_TOLERANCE = 1 / 256
+"""A standby does not announce smaller changes of its available space, because that changes all the time."""
 REFUSAL_PAUSE_FACTOR = 4
 """A full standby that no commit needs is left alone for this many times as long as its delta took."""
 REFUSAL_EXPIRY_S = 3600.0
@@ -124,9 +124,9 @@ class ReplicationSender:
         self._pinned_added_bytes: deque[int] = deque()
         """The same for each version in `_sent`."""
         self._query: tuple[int, int] | None = None
-        """`QuorumSpace.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
+        """`QuorumSpace.measurement` and `_sent_added_bytes` for the `SpaceQuery` that is not answered yet."""
         self._is_room_outdated = True
-        """Whether a delta has been sent or a `RoomChanged` has arrived since the last query."""
+        """Whether a delta has been sent or a `SpaceChanged` has arrived since the last query."""
         self._attempted_bytes: int | None = None
         """The largest size of the volume that the last session sent, or None if it sent nothing."""
         self._attempted_s = 0.0
@@ -285,7 +285,7 @@ class ReplicationSender:
         while True:
             await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
             if must_query():
-                query = wire.RoomQuery(must_measure=measurement != self._room.measurement)
+                query = wire.SpaceQuery(must_measure=measurement != self._room.measurement)
                 measurement = self._room.measurement
                 query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
                 room_bytes = volume_replica.space_limiter.get_available_space(
@@ -350,7 +350,7 @@ class ReplicationSender:
             sender = DeltaSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
             await sender.send_next(base, self._transfer.prepared.find(base, head))
 
-    def _on_room_reply(self, reply: wire.RoomReply) -> None:
+    def _on_room_reply(self, reply: wire.SpaceReply) -> None:
         if self._query is None:
             raise MalformedMessageError("the standby answered a query that was not sent")
         self._room.reports[self._node] = StandbySpace(*self._query, reply.write_bytes, reply.reserve_bytes)
@@ -361,10 +361,10 @@ class ReplicationSender:
         volume_replica = self._volume_replica
         while True:
             message = await channel.receive(wire.ReplicationMessage, None)
-            if isinstance(message, wire.RoomReply):
+            if isinstance(message, wire.SpaceReply):
                 self._on_room_reply(message)
                 continue
-            if isinstance(message, wire.RoomChanged):
+            if isinstance(message, wire.SpaceChanged):
                 self._is_room_outdated = True
                 volume_replica.notify_waiters()
                 continue
@@ -405,8 +405,8 @@ class StandbySession:
         self._receiver = DeltaReceiver(transfer, channel, self._ballot.node, meter.advance)
         self._send_lock = asyncio.Lock()
         self._codec = LogStreamCodec()
-        self._reported_room: AvailableSpace | None = None
-        """The room in the last `RoomReply`, or None if the primary is going to ask anyway."""
+        self._reported_space: AvailableSpace | None = None
+        """The figures in the last `SpaceReply`, or None if the primary is going to ask anyway."""
 
     async def run(self) -> None:
         """Follow the primary until the channel closes.
@@ -414,13 +414,13 @@ class StandbySession:
         Raises:
             MalformedMessageError: The primary breaks the protocol.
             OSError: The stream ends, breaks off or times out.
-            CollaError: The store has no room or has failed.
+            CollaError: The store is full or has failed.
         """
-        async with _receive_within_budget(self._volume_replica):
+        async with _receive_within_limit(self._volume_replica):
             await self._receiver.receive_first(self._commit, timeout_s=None)
             self._receiver.on_progress = lambda: None  # The core only waits for the first delta.
             self._advance(is_synced=False)
-            await race(self._receive(), self._acknowledge(), self._announce_room_changes())
+            await race(self._receive(), self._acknowledge(), self._announce_space_changes())
 
     def _commit(self, end: wire.DeltaEnd) -> None:
         store = self._volume_replica.store
@@ -452,31 +452,31 @@ class StandbySession:
                 await self._apply(message)
             elif isinstance(message, wire.CommitNotice):
                 volume_replica.mark_committed(VolumePosition(self._ballot, message.number))
-            elif isinstance(message, wire.RoomQuery):
+            elif isinstance(message, wire.SpaceQuery):
                 if message.must_measure:
                     await volume_replica.checkpoint()
                     await volume_replica.space_limiter.measure_usage()
-                room = volume_replica.space_limiter.get_available_space(volume_replica.service)
-                self._reported_room = room
+                space = volume_replica.space_limiter.get_available_space(volume_replica.service)
+                self._reported_space = space
                 async with self._send_lock:
-                    await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
+                    await self._channel.send(wire.SpaceReply(space.write_bytes, space.reserve_bytes))
             else:
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message between deltas")
 
-    async def _announce_room_changes(self) -> None:
-        is_close = partial(math.isclose, rel_tol=ROOM_TOLERANCE)
+    async def _announce_space_changes(self) -> None:
+        is_close = partial(math.isclose, rel_tol=SPACE_TOLERANCE)
         while True:
             await sleep_until_tick(MEASURE_INTERVAL_S)
-            if (old := self._reported_room) is None:
+            if (old := self._reported_space) is None:
                 continue
             new = compute_available_space(
                 self._volume_replica.space_limiter.recent_usage, self._volume_replica.service
             )
             if is_close(old.write_bytes, new.write_bytes) and is_close(old.reserve_bytes, new.reserve_bytes):
                 continue
-            self._reported_room = None
+            self._reported_space = None
             async with self._send_lock:
-                await self._channel.send(wire.RoomChanged())
+                await self._channel.send(wire.SpaceChanged())
 
     def _try_sync(self) -> bool:
         """Sync on the store's thread, which saves a lone write the visit to another one."""
@@ -581,7 +581,7 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
     request = wire.FetchStateRequest(volume_replica.service, position)
     async with (
         wire.connect(volume_replica.context, source, request) as channel,
-        _receive_within_budget(volume_replica),
+        _receive_within_limit(volume_replica),
     ):
         meter = _make_meter(volume_replica, source)
         await DeltaReceiver(transfer, channel, source, meter.advance).receive_first(commit)
@@ -596,7 +596,7 @@ def _commit_delta(store: VolumeStore, ballot: VolumeBallot, end: wire.DeltaEnd) 
 
 
 @contextlib.asynccontextmanager
-async def _receive_within_budget(volume_replica: VolumeReplica) -> AsyncIterator[None]:
+async def _receive_within_limit(volume_replica: VolumeReplica) -> AsyncIterator[None]:
     await free_local_files(volume_replica)
     try:
         yield

@@ -8,9 +8,9 @@
    and `RangeReply`.
 3. The sender streams `DeltaPart`s and `CommitNotice`s. The last part of a delta has a `DeltaEnd`.
    Small writes travel as `LogRecords`. An empty delta then marks their checkpoint, and has its digest.
-4. The receiver sends `TransactionAck` once a write is synced, and answers each `RoomQuery`. If it has no room
-   for a delta, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
-   send one `RoomChanged`.
+4. The receiver sends `TransactionAck` once a write is synced, and answers each `SpaceQuery`. If a delta does
+   not fit, it closes the stream and says so in its next `ReceiverState`. After each answer, it may send
+   one `SpaceChanged`.
 
 A delta leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
 """
@@ -105,7 +105,7 @@ class ReceiverState(ReplicationMessage, frozen=True, tag=4):
         digests: Those of its newest state, and then of earlier ones. Without any, it asks for a comparison.
         size_bytes: About how much content it has. This only serves to report progress.
         inline_first: Whether the first delta must carry all of its content instead of naming chunks.
-        is_full: Whether the last delta did not fit, and the receiver has gained no room since.
+        is_full: Whether the last delta did not fit, and the receiver has gained no available space since.
         restore_id: The `VolumeVersion.restore_id` of all of those states. A random one asks for a salt.
     """
 
@@ -247,21 +247,21 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
     standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
 
 
-class RoomQuery(ReplicationMessage, frozen=True, tag=16):
-    """Asks a standby, between two deltas, for its room. `must_measure` rules out a cached figure."""
+class SpaceQuery(ReplicationMessage, frozen=True, tag=16):
+    """Asks a standby for its available space, between two deltas. `must_measure` rules out a cached value."""
 
     must_measure: bool
 
 
-class RoomReply(ReplicationMessage, frozen=True, tag=17):
-    """How much more content a standby has room for, and how much beyond that for the sake of deletions."""
+class SpaceReply(ReplicationMessage, frozen=True, tag=17):
+    """A standby's available space and its reserve for deletions, both in bytes of new content."""
 
     write_bytes: Count
     reserve_bytes: Count
 
 
-class RoomChanged(ReplicationMessage, frozen=True, tag=19):
-    """Tells the primary that the last `RoomReply` is out of date, so that an idle volume needs no queries."""
+class SpaceChanged(ReplicationMessage, frozen=True, tag=19):
+    """Tells the primary that the last `SpaceReply` is outdated, so that an idle volume needs no queries."""
 
 
 class LogRecords(ReplicationMessage, frozen=True, tag=20):
@@ -305,9 +305,9 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | PrecopyNotice
     | PrecopyAck
     | CascadeNotice
-    | RoomQuery
-    | RoomReply
-    | RoomChanged
+    | SpaceQuery
+    | SpaceReply
+    | SpaceChanged
     | LogRecords
 )
 W = TypeVar("W", bound=ReplicationMessage)

@@ -696,7 +696,7 @@ class SpooledUpload(StreamedUpload):
         if left_bytes + content_cost > volume_replica.space_limiter.count_spare_bytes(volume_replica.service):
             return False
         try:
-            return await self._transfer.has_anonymous_allowance(left_bytes)
+            return await self._transfer.fits_anonymous_limit(left_bytes)
         except CollaError as error:
             await self.abort()
             raise ConnectionResetError(error.message) from error
