@@ -9,7 +9,7 @@ import pytest
 from support.volumes.volume_replicas import VolumeHost, three_hosts
 from support.waiting import eventually
 
-from colla.node.volumes.replication import sessions
+from colla.node.volumes.replication import flow_control, sessions
 from colla.ticks import sleep_until_tick
 
 MIB = 1 << 20
@@ -18,7 +18,8 @@ ROUND_S = 0.01
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name in ("ROOM_QUERY_INTERVAL_S", "COMMIT_NOTICE_DELAY_S", "MEASURE_INTERVAL_S"):
+    monkeypatch.setattr(flow_control, "SPACE_QUERY_INTERVAL_S", ROUND_S)
+    for name in ("COMMIT_NOTICE_DELAY_S", "MEASURE_INTERVAL_S"):
         monkeypatch.setattr(sessions, name, ROUND_S)
     async with three_hosts(tmp_path) as (primary, standby, _):
         standby.contributed_bytes = 100 * MIB

@@ -55,7 +55,7 @@ from colla.node.volumes.ingest import barriers, connector
 from colla.node.volumes.replica import maintenance
 from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
-from colla.node.volumes.replication import sessions as replication
+from colla.node.volumes.replication.flow_control import IN_FLIGHT_MAX
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.platforms.files import get_allocated_bytes
 from colla.volume_format.changes import InodeChange
@@ -241,7 +241,7 @@ async def test_slow_standby_blocks_nobody_and_catches_up_in_few_deltas(group: Gr
             pieces.append(await go.wait())
 
     a.on_write = stalled
-    for number in range(2 * replication.IN_FLIGHT_MAX):
+    for number in range(2 * IN_FLIGHT_MAX):
         await program.commit(*file(b"note", b"%d" % number))
     go.set()
     await a.wait_replicated_to(c)

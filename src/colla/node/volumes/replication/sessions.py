@@ -1,28 +1,70 @@
 """Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
 
-A standby that keeps up gets the records of the write log, and makes its checkpoints where the primary does.
-Everything else travels as a *delta*, the difference between two versions. `wire.py` defines the messages.
+The primary runs one `ReplicationSender` for each standby, so a slow standby does not delay the others. A
+sender is in one of five states:
 
-Every session starts from what the receiver actually has (see `receiving.py`), and never from a remembered
-position. Each standby is served at its own pace, so a slow standby gets fewer, larger deltas and does not
-delay the others. A version that changes only local rows keeps its position, and is not sent.
+- **stopped.** It does not run, and it keeps no version for the standby.
+- **probing.** It opens a stream, and waits for the standby to say which versions it has and whether it is
+  full. Every stream starts from that answer, and never from a remembered position.
+- **catchup.** It sends the first *delta*, the difference between what the standby has and the newest version.
+  It sends nothing else, and reads no acknowledgment.
+- **streaming.** It sends new writes without waiting for acknowledgments, and reports each acknowledgment to
+  the core, which counts the quorum. The first one covers the first delta. A standby that keeps up gets the
+  records of the write log, and makes its checkpoints where the primary does. One that lags gets fewer, larger
+  deltas. Between writes, the sender announces commits and asks for the standby's available space.
+- **backoff.** It has no stream, and pauses. Each pause is twice as long as the last, up to `RETRY_MAX_S`, and
+  an acknowledgment resets that. It keeps the versions that it has sent, so the next delta can start from one.
 
-A standby without room for a delta discards it and stays a standby. The primary sends again only once that
-node has more room or the volume has shrunk, and keeps no version for it meanwhile.
+Transitions of one sender:
+
+    stopped                               the sender starts                 -> probing
+    probing                               the standby can take a delta      -> catchup
+    probing                               the standby is full               -> backoff
+    catchup                               the first delta is sent           -> streaming
+    streaming                             a comparison may be needed        -> backoff
+    probing, catchup, streaming           the stream or a disk has failed   -> backoff
+    backoff                               the pause is over                 -> probing
+    probing, catchup, streaming, backoff  the sender is canceled or fenced  -> stopped
+
+A *comparison* finds the difference between two nodes that have no version in common, as after a restore. Only
+a first delta can have one, so the sender then needs a new stream. An invalid message from the standby counts
+as a failure of the stream. The sender is *fenced* when this node stops being the primary.
+
+After a stream's first acknowledgment, a second stream announces the chunks of large uploads before they are
+committed (`chunk_transfer.py`). If either stream fails, the sender closes both.
+
+A standby discards a write that does not fit, closes the stream and stays a standby. When the next probe
+reveals that, the sender stops keeping versions for it. It then alternates between probing and backoff until
+the standby has more available space or the volume has shrunk. `flow_control.py` has the exact rule, and the
+limit on unacknowledged versions.
+
+`StandbySession` is the other end of a sender's stream. A candidate uses `fetch`, which `serve_fetch` answers.
+`wire.py` defines the messages.
+
+Invariants:
+- Only the task in `ReplicationSender.run` changes the state. A peer can choose among the transitions above,
+  but cannot cause another one. Any other transition is a bug, and stops this volume replica.
+- A sender reports only acknowledgments of transactions that it has sent, and on each stream in rising order.
+- A version that changes only local rows keeps its position, and is not sent.
+
+Source: `tracker/state.go` of etcd's Raft library, whose `StateProbe`, `StateSnapshot` and `StateReplicate`
+correspond to probing, catchup and streaming. The last two names are those of PostgreSQL's WAL sender.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import logging
 import math
 import time
-from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
+from typing import Final, NamedTuple
 
 from colla.core.contract.events import CatchUpProgressed, TransactionStored, VolumeTransferProgressed
+from colla.core.volumes.invariants import require
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
@@ -33,10 +75,10 @@ from colla.node.volumes.replica.space_limiter import (
     AvailableSpace,
     compute_available_space,
 )
-from colla.node.volumes.replica.standby_space import StandbySpace
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.flow_control import InflightWindow, StandbySpaceTracker
 from colla.node.volumes.replication.log_stream import LogStreamCodec, iterate_record_changes
 from colla.node.volumes.replication.receiving import DeltaReceiver, free_local_files
 from colla.node.volumes.replication.sending import (
@@ -59,10 +101,6 @@ from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)
 
-IN_FLIGHT_MAX = 16
-"""The limit on unacknowledged deltas per standby. Later writes are merged into one delta."""
-IN_FLIGHT_DIVISOR = 16
-"""The same happens once those deltas take this part of the primary's room, which keeps their versions."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
@@ -72,14 +110,8 @@ SPARE_STANDBY_DELAY_S = 0.02
 
 If a faster standby stalls, one write waits this much longer, and the next commit then counts on this one.
 """
-ROOM_QUERY_INTERVAL_S = 2.0
-"""The least time between two queries that no write waits for."""
 SPACE_TOLERANCE = 1 / 256
 """A standby does not announce smaller changes of its available space, because that changes all the time."""
-REFUSAL_PAUSE_FACTOR = 4
-"""A full standby that no commit needs is left alone for this many times as long as its delta took."""
-REFUSAL_EXPIRY_S = 3600.0
-"""A full standby is tried again after this long in any case, because the changes may have become smaller."""
 TRANSACTION_HONEST_MAX = 2**40
 """A peer's transaction number may exceed this by the Unix time in microseconds.
 
@@ -95,10 +127,58 @@ def _make_meter(volume_replica: VolumeReplica, node: NodeId) -> ProgressMeter:
 # -- sending -------------------------------------------------------------------------------------------------
 
 
+class ReplicationState(enum.Enum):
+    """A state of a `ReplicationSender`. The module's docstring describes each."""
+
+    STOPPED = "stopped"
+    PROBING = "probing"
+    CATCHUP = "catchup"
+    STREAMING = "streaming"
+    BACKOFF = "backoff"
+
+
+class SenderTrigger(enum.Enum):
+    """An event that changes a sender's state. The value describes it."""
+
+    STARTED = "the sender starts"
+    STANDBY_READY = "the standby can take a delta"
+    STANDBY_FULL = "the standby is full"
+    FIRST_DELTA_SENT = "the first delta is sent"
+    NEW_STREAM_NEEDED = "a comparison may be needed"
+    STREAM_FAILED = "the stream or a disk has failed"
+    PAUSE_OVER = "the pause is over"
+    ENDED = "the sender is canceled or fenced"
+
+
+class SenderTransition(NamedTuple):
+    """One row of the table: its trigger takes the sender from any state in `before` to `after`."""
+
+    before: tuple[ReplicationState, ...]
+    after: ReplicationState
+
+
+_WITH_STREAM: Final = (ReplicationState.PROBING, ReplicationState.CATCHUP, ReplicationState.STREAMING)
+
+TRANSITIONS: Final = {
+    SenderTrigger.STARTED: SenderTransition((ReplicationState.STOPPED,), ReplicationState.PROBING),
+    SenderTrigger.STANDBY_READY: SenderTransition((ReplicationState.PROBING,), ReplicationState.CATCHUP),
+    SenderTrigger.STANDBY_FULL: SenderTransition((ReplicationState.PROBING,), ReplicationState.BACKOFF),
+    SenderTrigger.FIRST_DELTA_SENT: SenderTransition((ReplicationState.CATCHUP,), ReplicationState.STREAMING),
+    SenderTrigger.NEW_STREAM_NEEDED: SenderTransition(
+        (ReplicationState.STREAMING,), ReplicationState.BACKOFF
+    ),
+    SenderTrigger.STREAM_FAILED: SenderTransition(_WITH_STREAM, ReplicationState.BACKOFF),
+    SenderTrigger.PAUSE_OVER: SenderTransition((ReplicationState.BACKOFF,), ReplicationState.PROBING),
+    SenderTrigger.ENDED: SenderTransition(
+        (*_WITH_STREAM, ReplicationState.BACKOFF), ReplicationState.STOPPED
+    ),
+}
+
+
 class ReplicationSender:
     """Streams a volume's writes from the primary, which is this node, to one standby node.
 
-    It tells this node's state machine which writes the standby has stored, so that a quorum can be counted.
+    It tells the core which writes the standby has stored. The module's docstring describes its states.
     """
 
     def __init__(self, transfer: ChunkTransfer, node: NodeId) -> None:
@@ -107,10 +187,11 @@ class ReplicationSender:
         self._volume_replica = volume_replica
         self._node = node
         self._ballot = volume_replica.ballot
-        self._sent: deque[VolumeVersion] = deque()
-        """The last acknowledged version and all versions sent since. They are pinned."""
+        self._state = ReplicationState.STOPPED
+        self._window = InflightWindow(volume_replica)
+        self._space = StandbySpaceTracker(volume_replica, node)
         self._tail = LogTail()
-        """The log records after the last of those."""
+        """The log records after the newest version in the window."""
         self._sent_number = 0
         self._acknowledged_number = -1
         self._is_spare = False
@@ -118,19 +199,6 @@ class ReplicationSender:
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
-        self._room = volume_replica.space.quorum
-        self._sent_added_bytes = 0
-        """The value of `QuorumSpace.added_bytes` for the last version that was sent."""
-        self._pinned_added_bytes: deque[int] = deque()
-        """The same for each version in `_sent`."""
-        self._query: tuple[int, int] | None = None
-        """`QuorumSpace.measurement` and `_sent_added_bytes` for the `SpaceQuery` that is not answered yet."""
-        self._is_room_outdated = True
-        """Whether a delta has been sent or a `SpaceChanged` has arrived since the last query."""
-        self._attempted_bytes: int | None = None
-        """The largest size of the volume that the last session sent, or None if it sent nothing."""
-        self._attempted_s = 0.0
-        self._retry_s = 0.0
 
     def _report_catch_up(self, done_bytes: int, total_bytes: int) -> None:
         service = self._volume_replica.service
@@ -140,115 +208,101 @@ class ReplicationSender:
         self._meter.advance()
         self._catch_up.add(size_bytes)
 
+    # -- the states -----------------------------------------------------------------------------------------
+
+    def _change_state(self, trigger: SenderTrigger) -> None:
+        """Follow `TRANSITIONS`, or else stop the volume replica and raise `CollaError`."""
+        transition = TRANSITIONS[trigger]
+        with self._volume_replica.halt_on_violation():
+            require(
+                self._state in transition.before,
+                "a sender must follow its transition table",
+                state=self._state.value,
+                trigger=trigger.name,
+            )
+        # A higher level would fill the log, because the sender probes an offline standby every few seconds.
+        log.debug(
+            "volume of %s: sender to %s: %s -> %s (%s)",
+            short_id(self._volume_replica.service),
+            short_id(self._node),
+            self._state.value,
+            transition.after.value,
+            trigger.value,
+        )
+        self._state = transition.after
+
     async def run(self) -> None:
         """Bring the standby's copy of the volume up to date, and keep sending it new writes.
 
         After a failure, this reconnects with backoff. It ends when it is canceled or when this node's term as
-        primary ends, which a local disk failure also causes.
+        primary ends, which a local disk failure also causes. It may then be called again.
         """
-        volume_replica = self._volume_replica
         self._transfer.on_served[self._node] = self._on_chunks_served
         try:
-            while volume_replica.ballot == self._ballot:
-                try:
-                    async with wire.connect(
-                        volume_replica.context,
-                        self._node,
-                        wire.StartReplication(volume_replica.service, self._ballot),
-                    ) as channel:
-                        await self._replicate(channel)
-                except SESSION_ERRORS as error:
-                    if self._pause_s == RETRY_FIRST_S:
-                        log.info(
-                            "volume of %s: replication to %s failed: %r",
-                            short_id(volume_replica.service),
-                            short_id(self._node),
-                            error,
-                        )
-                    volume_replica.on_session_failed(error)
+            self._change_state(SenderTrigger.STARTED)
+            while self._volume_replica.ballot == self._ballot:
+                ending = await self._run_stream()
+                self._change_state(ending)
                 await asyncio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
+                self._change_state(SenderTrigger.PAUSE_OVER)
         finally:
             if self._transfer.on_served.get(self._node) == self._on_chunks_served:
                 del self._transfer.on_served[self._node]
             self._unpin_all()
-            self._room.reports.pop(self._node, None)
-            self._room.refused_bytes.pop(self._node, None)
+            self._space.forget_standby()
+            self._change_state(SenderTrigger.ENDED)
 
-    def _pin_head(self) -> VolumeVersion:
-        head = self._volume_replica.head
-        self._note_sending(head.position.number)
-        self._follow(self._volume_replica.tail)
-        return self._pin(head)
+    async def _run_stream(self) -> SenderTrigger:
+        """Take one stream through probing, catchup and streaming. Close it, and return why it has ended."""
+        volume_replica = self._volume_replica
+        request = wire.StartReplication(volume_replica.service, self._ballot)
+        try:
+            async with wire.connect(volume_replica.context, self._node, request) as channel:
+                receiver = await self._probe(channel)
+                if not self._space.is_worth_sending(receiver):
+                    return SenderTrigger.STANDBY_FULL
+                self._change_state(SenderTrigger.STANDBY_READY)
+                await self._send_first_delta(channel, receiver)
+                self._change_state(SenderTrigger.FIRST_DELTA_SENT)
+                await self._stream(channel)
+                return SenderTrigger.NEW_STREAM_NEEDED
+        except SESSION_ERRORS as error:
+            if self._pause_s == RETRY_FIRST_S:
+                log.info(
+                    "volume of %s: replication to %s failed: %r",
+                    short_id(volume_replica.service),
+                    short_id(self._node),
+                    error,
+                )
+            volume_replica.on_session_failed(error)
+            return SenderTrigger.STREAM_FAILED
 
-    def _note_sending(self, number: int) -> None:
-        self._sent_number = number
-        self._sent_added_bytes = self._room.added_bytes
-        self._is_room_outdated = True
-        self._attempted_bytes = max(self._attempted_bytes or 0, self._volume_replica.latest.size_bytes)
-        self._attempted_s = time.monotonic()
-
-    def _follow(self, tail: LogTail) -> None:
-        self._tail = tail
-        self._volume_replica.followed_tails[self] = tail
-
-    def _pin(self, version: VolumeVersion) -> VolumeVersion:
-        self._volume_replica.pins[version.number] += 1
-        self._sent.append(version)
-        self._pinned_added_bytes.append(self._sent_added_bytes)
-        return version
-
-    def _unpin(self, count: int) -> None:
-        for _ in range(count):
-            self._volume_replica.pins[self._sent.popleft().number] -= 1
-            self._pinned_added_bytes.popleft()
-
-    def _unpin_all(self) -> None:
-        self._unpin(len(self._sent))
-        self._volume_replica.followed_tails.pop(self, None)
-
-    def _unpin_acknowledged(self) -> None:
-        while len(self._sent) > 1 and self._sent[1].position.number <= self._acknowledged_number:
-            self._unpin(1)
-
-    def _note_refusal(self, size_bytes: int) -> None:
-        now_s = time.monotonic()
-        self._retry_s = now_s + REFUSAL_PAUSE_FACTOR * (now_s - self._attempted_s)
-        self._room.refused_bytes[self._node] = size_bytes
-        self._room.reports.pop(self._node, None)
-        self._unpin_all()
-        self._volume_replica.notify_waiters()
-
-    def _is_worth_sending(self, receiver: wire.ReceiverState) -> bool:
-        refused_bytes = self._room.refused_bytes.get(self._node)
-        if refused_bytes is None:
-            return True
-        overdue_s = time.monotonic() - self._retry_s
-        if overdue_s < 0 and not self._volume_replica.space.is_quorum_full:
-            return False
-        has_shrunk = self._volume_replica.latest.size_bytes < refused_bytes
-        return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
-
-    async def _replicate(self, channel: ReplicationChannel) -> None:
+    async def _probe(self, channel: ReplicationChannel) -> wire.ReceiverState:
+        """Return what the standby has. If it has just refused a write, stop keeping versions for it."""
         receiver = await receive_state(channel)
-        if receiver.is_full and self._attempted_bytes is not None:
-            self._note_refusal(self._attempted_bytes)
-        self._attempted_bytes = None
-        self._query = None
-        if not self._is_worth_sending(receiver):
-            return
-        caught_up = asyncio.Event()
+        has_refused = self._space.begin_stream(receiver)
+        if has_refused:
+            self._unpin_all()
+            self._volume_replica.notify_waiters()
+        return receiver
+
+    async def _send_first_delta(self, channel: ReplicationChannel, receiver: wire.ReceiverState) -> None:
         await self._volume_replica.checkpoint()  # The standby may have records that the head lacks.
-        base = find_base(self._volume_replica, receiver, *self._sent)
-        self._unpin(len(self._sent))
+        base = find_base(self._volume_replica, receiver, *self._window.versions)
+        self._window.release_all()
         self._meter.begin_attempt()
         channel.wait_for_turn = partial(self._volume_replica.give_way_to_writes, self._node)
         if base is not None:
-            self._pin(base)
+            self._window.add(base, self._space.sent_added_bytes)
         head = self._pin_head()
         self._acknowledged_number = head.position.number - 1
         sender = DeltaSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
         await sender.send_first(receiver, base, may_lose_pages=True)
+
+    async def _stream(self, channel: ReplicationChannel) -> None:
+        """Send writes and receive acknowledgments. Return only if a new stream is needed."""
+        caught_up = asyncio.Event()
 
         async def precopy() -> None:
             await caught_up.wait()
@@ -257,65 +311,71 @@ class ReplicationSender:
 
         await race(self._receive_acks(channel, caught_up), self._send(channel), precopy())
 
-    async def _send(self, channel: ReplicationChannel) -> None:
-        volume_replica = self._volume_replica
-        sent = self._sent
-        announced = -1
-        measurement = self._room.measurement
-        query_due_s = 0.0
-        room_bytes = 0
-        codec = LogStreamCodec()
+    # -- what is kept for the standby -----------------------------------------------------------------------
 
-        def must_query() -> bool:
-            is_due = self._is_room_outdated and time.monotonic() >= query_due_s
-            return (is_due or measurement != self._room.measurement) and self._query is None
+    def _pin_head(self) -> VolumeVersion:
+        """Return the newest version, and count it as sent."""
+        head = self._volume_replica.head
+        self._sent_number = head.position.number
+        self._space.note_sending()
+        self._follow(self._volume_replica.tail)
+        self._window.add(head, self._space.sent_added_bytes)
+        return head
+
+    def _follow(self, tail: LogTail) -> None:
+        self._tail = tail
+        self._volume_replica.followed_tails[self] = tail
+
+    def _unpin_all(self) -> None:
+        self._window.release_all()
+        self._volume_replica.followed_tails.pop(self, None)
+
+    # -- streaming ------------------------------------------------------------------------------------------
+
+    async def _send(self, channel: ReplicationChannel) -> None:
+        """Send a due query, or else new writes, or else a new commit position. Return like `_stream`."""
+        volume_replica = self._volume_replica
+        announced = -1
+        codec = LogStreamCodec()
+        self._space.begin_queries()
+        self._window.available_bytes = 0  # The first query is due at once, and sets this.
 
         def has_work() -> bool:
-            return can_send() or must_query()
+            return self._can_send() or self._space.must_query()
 
-        def can_send() -> bool:
-            in_flight_bytes = self._pinned_added_bytes[-1] - self._pinned_added_bytes[0]
-            has_window = len(sent) <= IN_FLIGHT_MAX and in_flight_bytes <= room_bytes // IN_FLIGHT_DIVISOR
-            has_news = (
-                volume_replica.latest.position.number != self._sent_number
-                or self._tail.checkpoint is not None
-            )
-            return has_news and has_window
+        def has_work_or_commit() -> bool:
+            return has_work() or announced != get_commit_number(volume_replica)
 
         while True:
             await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
-            if must_query():
-                query = wire.SpaceQuery(must_measure=measurement != self._room.measurement)
-                measurement = self._room.measurement
-                query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
-                room_bytes = volume_replica.space_limiter.get_available_space(
-                    volume_replica.service
-                ).write_bytes
-                self._query = (measurement, self._sent_added_bytes)
-                self._is_room_outdated = False
+            if self._space.must_query():
+                query = self._space.make_query()
+                own_space = volume_replica.space_limiter.get_available_space(volume_replica.service)
+                self._window.available_bytes = own_space.write_bytes
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
-                    await channel.send(wire.CommitNotice(announced := get_commit_number(volume_replica)))
+                    announced = get_commit_number(volume_replica)
+                    await channel.send(wire.CommitNotice(announced))
                 await channel.send(query)
-            elif can_send():
+            elif self._can_send():
                 if self._needs_new_stream:
                     return
                 announced = get_commit_number(volume_replica)
                 await self._send_next(channel, codec)
             elif announced != get_commit_number(volume_replica):
-                await channel.send(wire.CommitNotice(announced := get_commit_number(volume_replica)))
+                announced = get_commit_number(volume_replica)
+                await channel.send(wire.CommitNotice(announced))
             else:
-                pause_s = query_due_s - time.monotonic()
-                await volume_replica.wait_until(
-                    partial(
-                        lambda known: has_work() or known != get_commit_number(volume_replica), announced
-                    ),
-                    pause_s if pause_s > 0 else None,
-                )
+                pause_s = self._space.query_due_s - time.monotonic()
+                await volume_replica.wait_until(has_work_or_commit, pause_s if pause_s > 0 else None)
+
+    def _can_send(self) -> bool:
+        has_new_writes = self._volume_replica.latest.position.number != self._sent_number
+        return (has_new_writes or self._tail.checkpoint is not None) and not self._window.is_full()
 
     @property
     def _needs_new_stream(self) -> bool:
         """Whether the next step may need a comparison, which only the first delta of a stream can have."""
-        if self._volume_replica.head.restore_id != self._sent[-1].restore_id:
+        if self._volume_replica.head.restore_id != self._window.versions[-1].restore_id:
             return True
         # A canceled task may have logged a record that no tail has.
         is_abandoned = self._tail is not self._volume_replica.tail and self._tail.checkpoint is None
@@ -324,10 +384,12 @@ class ReplicationSender:
     async def _send_next(self, channel: ReplicationChannel, codec: LogStreamCodec) -> None:
         """Send the next log records, or else their checkpoint, or else a delta up to the head."""
         is_alone = self._acknowledged_number == self._sent_number
-        if unsent := self._tail.records[self._sent_number - self._sent[-1].position.number :]:
+        sent_count = self._sent_number - self._window.versions[-1].position.number
+        if unsent := self._tail.records[sent_count:]:
             committed = get_commit_number(self._volume_replica)
             message = codec.encode(self._sent_number + 1, unsent, committed, is_alone=is_alone)
-            self._note_sending(self._sent_number + len(message.sizes))
+            self._sent_number += len(message.sizes)
+            self._space.note_sending()
             await channel.send(message)
             if self._is_spare and len(message.sizes) == len(unsent):
                 await asyncio.sleep(SPARE_STANDBY_DELAY_S)
@@ -338,52 +400,46 @@ class ReplicationSender:
 
     async def _send_checkpoint(self, channel: ReplicationChannel, version: VolumeVersion) -> None:
         volume_replica = self._volume_replica
-        self._pin(version)
-        self._unpin_acknowledged()
+        self._window.add(version, self._space.sent_added_bytes)
+        self._window.release_acknowledged(self._acknowledged_number)
         self._follow(volume_replica.tail if volume_replica.head.position == version.position else LogTail())
         await DeltaSender(volume_replica, channel, version).send_end()
 
     async def _send_delta(self, channel: ReplicationChannel, *, is_alone: bool) -> None:
         volume_replica = self._volume_replica
-        with volume_replica.pinned(self._sent[-1]) as base:
+        with volume_replica.pinned(self._window.versions[-1]) as base:
             head = self._pin_head()
             sender = DeltaSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
             await sender.send_next(base, self._transfer.prepared.find(base, head))
 
-    def _on_room_reply(self, reply: wire.SpaceReply) -> None:
-        if self._query is None:
-            raise MalformedMessageError("the standby answered a query that was not sent")
-        self._room.reports[self._node] = StandbySpace(*self._query, reply.write_bytes, reply.reserve_bytes)
-        self._query = None
-        self._volume_replica.notify_waiters()
-
     async def _receive_acks(self, channel: ReplicationChannel, caught_up: asyncio.Event) -> None:
-        volume_replica = self._volume_replica
         while True:
             message = await channel.receive(wire.ReplicationMessage, None)
-            if isinstance(message, wire.SpaceReply):
-                self._on_room_reply(message)
-                continue
-            if isinstance(message, wire.SpaceChanged):
-                self._is_room_outdated = True
-                volume_replica.notify_waiters()
-                continue
-            if not isinstance(message, wire.TransactionAck):
+            if isinstance(message, wire.TransactionAck):
+                self._on_ack(message.number, caught_up)
+            elif isinstance(message, wire.SpaceReply):
+                self._space.on_reply(message)
+            elif isinstance(message, wire.SpaceChanged):
+                self._space.on_changed()
+            else:
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
-            position = VolumePosition(self._ballot, message.number)
-            if not self._acknowledged_number < message.number <= self._sent_number:
-                raise MalformedMessageError("the standby acknowledged a transaction that was not sent")
-            # Of several records, the first is the one that has waited.
-            self._is_spare = get_commit_number(volume_replica) > self._acknowledged_number
-            self._acknowledged_number = message.number
-            self._unpin_acknowledged()
-            self._room.refused_bytes.pop(self._node, None)
-            caught_up.set()
-            self._meter.reset()
-            self._catch_up.begin(0)
-            self._pause_s = RETRY_FIRST_S
-            volume_replica.context.post(TransactionStored(volume_replica.service, self._node, position))
-            volume_replica.notify_waiters()
+            self._volume_replica.notify_waiters()
+
+    def _on_ack(self, number: int, caught_up: asyncio.Event) -> None:
+        volume_replica = self._volume_replica
+        if not self._acknowledged_number < number <= self._sent_number:
+            raise MalformedMessageError("the standby acknowledged a transaction that was not sent")
+        # Of several records, the first is the one that has waited.
+        self._is_spare = get_commit_number(volume_replica) > self._acknowledged_number
+        self._acknowledged_number = number
+        self._window.release_acknowledged(number)
+        self._space.end_refusal()
+        caught_up.set()
+        self._meter.reset()
+        self._catch_up.begin(0)
+        self._pause_s = RETRY_FIRST_S
+        position = VolumePosition(self._ballot, number)
+        volume_replica.context.post(TransactionStored(volume_replica.service, self._node, position))
 
 
 async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
