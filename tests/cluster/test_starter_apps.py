@@ -351,7 +351,7 @@ async def page(empty_album: RealNode) -> AsyncIterator[FileSharePage]:
 async def test_thumbnails_cause_no_warning(album: RealNode, page: FileSharePage) -> None:
     (scratch,) = {path.parent for path in album.home.rglob("scratch/tmp") if any(path.iterdir())}
     # The replica's own monitor scans only every 15 s, and no event says that it has found nothing.
-    monitor = DiskLimitMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30})
+    monitor = DiskLimitMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30}, lambda: 0)
     for number in range(5):
         await send(album, "album", "PUT", f"/{number}.heic", data=HEIC.read_bytes())
         await page.tab.reload()

@@ -178,7 +178,7 @@ def test_workload_is_stopped_when_the_sidecar_keeps_crashing(monkeypatch):
 
 
 def test_scratch_growth_is_detected_except_for_caches(tmp_path):
-    monitor = DiskLimitMonitor({"scratch": [str(tmp_path)], "scratch_bytes_max": 1 << 30})
+    monitor = DiskLimitMonitor({"scratch": [str(tmp_path)], "scratch_bytes_max": 1 << 30}, lambda: 0)
 
     def after(name):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -55,6 +55,7 @@ from .scratch_limit import ScratchLimiter, measure_available_bytes
 
 if TYPE_CHECKING:
     from .config import CgroupFreezerConfig, DiskLimitConfig, EgressConfig, OutboundPortConfig, ShimConfig
+    from .direct_egress import DirectEgress
     from .terminal import TerminalRelay
 
 CONNECTIONS_MAX = 4096
@@ -114,7 +115,7 @@ class Shim:
         self.freezer_lock = _thread.allocate_lock()
         """Held from before `freeze` until after `thaw`."""
         self.requests = ShimControlServer(self)
-        self.scratch_monitor = DiskLimitMonitor(config)
+        self.scratch_monitor = DiskLimitMonitor(config, self.measure_volume_free_bytes)
         self.volume: ShimVolumeWorkload | None = None
         self.workers = None
         if config.get("workers"):
@@ -122,9 +123,9 @@ class Shim:
 
             self.workers = WorkerSupervisor(config["workers"], self.spawn_worker, self.note)
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
-        self.step_egress: Callable[[], float | None] = lambda: None
-        self.accept_remaining: Callable[[], None] = lambda: None
-        if (egress := config["egress"]) and not self.start_direct_egress(egress):
+        egress = config["egress"]
+        self.direct_egress = self.start_direct_egress(egress) if egress else None
+        if egress and self.direct_egress is None:
             self.outbound_ports.append(OutboundPort(self, egress["proxy"]))
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.outbound_ports]
@@ -166,10 +167,10 @@ class Shim:
 
     # --- egress ---
 
-    def start_direct_egress(self, egress: EgressConfig) -> bool:
-        """Start to carry the program's ordinary connections to the node, or return False if it cannot."""
+    def start_direct_egress(self, egress: EgressConfig) -> DirectEgress | None:
+        """Start to carry the program's ordinary connections to the node, or return None if it cannot."""
         if egress["channel"] is None and "fence" not in self.config:  # It can connect by itself.
-            return False
+            return None
         from .direct_egress import DirectEgress, describe_fallback
         from .interception import request_sockets
 
@@ -178,13 +179,13 @@ class Shim:
 
         if egress["channel"] is None:
             log(describe_fallback("it runs programs under Landlock instead of bubblewrap"))
-            return False
+            return None
         try:
             sockets = request_sockets(egress["channel"])
         except OSError as error:
             log(describe_fallback(error))
-            return False
-        direct = DirectEgress(
+            return None
+        return DirectEgress(
             self.selector,
             sockets,
             egress["direct"],
@@ -192,9 +193,10 @@ class Shim:
             lambda: OUTBOUND_CONNECTIONS_MAX - len(self.outbound_relays),
             log,
         )
-        self.step_egress = direct.step
-        self.accept_remaining = direct.accept_remaining
-        return True
+
+    def step_egress(self) -> float | None:
+        """Advance the program's direct connections, and return the seconds until the next call, if any."""
+        return self.direct_egress.step() if self.direct_egress else None
 
     def relay_outbound(
         self, client: socket.socket, upstream: socket.socket, preamble: bytes = b"", *, resets: bool = False
@@ -209,7 +211,8 @@ class Shim:
 
     def flush_outbound(self) -> None:
         """Pass on what the program sent before it exited, as its kernel would on any other computer."""
-        self.accept_remaining()
+        if self.direct_egress:
+            self.direct_egress.accept_remaining()
         deadline_s = time.monotonic() + FLUSH_S_MAX
         for relay in self.outbound_relays.values():
             relay.flush(deadline_s)
@@ -408,6 +411,10 @@ class Shim:
             self.selector.unregister(self.listener)
         self.accepting = has_capacity
 
+    def measure_volume_free_bytes(self) -> int:
+        """Return the free bytes of the replica's volume, or 0 if it has none."""
+        return self.volume.measure_free_bytes() if self.volume else 0
+
     # --- lifecycle ---
 
     def run(self) -> NoReturn:
@@ -418,7 +425,6 @@ class Shim:
         """
         if "kept" in self.config:
             self.volume = ShimVolumeWorkload(self)
-            self.scratch_monitor.measure_volume = self.volume.measure_free_bytes
         self.launch()
         pause: float | None = None if self.config["listen"] in ("fds", "none") else POLL_FIRST_S
         search_deadline_s = time.monotonic() + self.config["start_period_s"]
@@ -1015,8 +1021,9 @@ class ShimVolumeWorkload:
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_monitor.bytes_max
         monitor = DiskLimitMonitor(
             {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max},
-            VOLUME_FILES_MAX,
-            VOLUME_DEPTH_MAX,
+            measure_volume=lambda: 0,  # The volume itself may not exceed this limit.
+            files_max=VOLUME_FILES_MAX,
+            depth_max=VOLUME_DEPTH_MAX,
         )
         try:
             while not (found := monitor.step())[1]:
@@ -1346,9 +1353,18 @@ class DiskLimitMonitor:
 
     It only reports this; the caller kills the program. Its scans also notice data that the program seems to
     keep in a temporary directory instead of a volume.
+
+    Args:
+        measure_volume: Returns the volume's free bytes, up to which the directories may exceed `bytes_max`.
     """
 
-    def __init__(self, config: DiskLimitConfig, files_max: int = 0, depth_max: int = 0) -> None:
+    def __init__(
+        self,
+        config: DiskLimitConfig,
+        measure_volume: Callable[[], int],
+        files_max: int = 0,
+        depth_max: int = 0,
+    ) -> None:
         self.depth_max = depth_max or DEPTH_MAX
         self.volume_home = config.get("kept_home")
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""
@@ -1356,8 +1372,7 @@ class DiskLimitMonitor:
         self.directories: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.limiter = ScratchLimiter(self.bytes_max, config.get("disk_free_bytes_min", 0))
-        self.measure_volume: Callable[[], int] = lambda: 0
-        """Returns the volume's free bytes, up to which the directories may exceed `bytes_max`."""
+        self.measure_volume = measure_volume
         self.must_be_readable: bool = config.get("scratch_must_be_readable", False)
         """Whether a directory that would hide its files from the scan is a violation."""
         self.used_bytes = 0
