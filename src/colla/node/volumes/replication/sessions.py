@@ -1,17 +1,22 @@
 """Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
 
-The primary runs one `ReplicationSender` for each standby, so a slow standby does not delay the others. A
-sender is in one of five states:
+A small write becomes a *record* in the write log, and a *checkpoint* commits all records as one *version*. A
+large write becomes a version at once. The *head* is the newest version, the *tail* has the records after it,
+and `latest` is the state after those (`replica/retained_versions.py`).
+
+The primary runs one `ReplicationSender` for each standby, so a slow standby does not delay the others.
+`LocalVolume` starts and cancels the senders as the core lists the standbys. A sender has five states:
 
 - **stopped.** It does not run, and it keeps no version for the standby.
 - **probing.** It opens a stream, and waits for the standby to say which versions it has and whether it is
   full. Every stream starts from that answer, and never from a remembered position.
-- **catchup.** It sends the first *delta*, the difference between what the standby has and the newest version.
+- **catchup.** It sends the first *delta*, the difference between what the standby has and the head.
   It sends nothing else, and reads no acknowledgment.
 - **streaming.** It sends new writes without waiting for acknowledgments, and reports each acknowledgment to
   the core, which counts the quorum. The first one covers the first delta. A standby that keeps up gets the
-  records of the write log, and makes its checkpoints where the primary does. One that lags gets fewer, larger
-  deltas. Between writes, the sender announces commits and asks for the standby's available space.
+  records, makes its checkpoints where the primary does, and gets each large write as a delta. One that lags
+  by more than one version gets one delta up to the head instead. Between writes, the sender announces
+  commits and asks for the standby's available space.
 - **backoff.** It has no stream, and pauses. Each pause is twice as long as the last, up to `RETRY_MAX_S`, and
   an acknowledgment resets that. It keeps the versions that it has sent, so the next delta can start from one.
 
@@ -28,15 +33,28 @@ Transitions of one sender:
 
 A *comparison* finds the difference between two nodes that have no version in common, as after a restore. Only
 a first delta can have one, so the sender then needs a new stream. An invalid message from the standby counts
-as a failure of the stream. The sender is *fenced* when this node stops being the primary.
+as a failure of the stream, and so does silence, but only while probing. The sender is *fenced* when this node
+stops being the primary, which cancels its task.
+
+These limit how much a sender sends:
+
+- While streaming, it sends no writes as long as its `InflightWindow` is full. The window limits the number of
+  unacknowledged versions, and their share of the *primary's* available space. Records count only from their
+  checkpoint on.
+- Each message waits for the node's upload limit and for the stream's own flow control. The copy to a node to
+  which the volume is moving also gives way to new writes (`VolumeReplica.give_way_to_writes`).
+- A standby that the last commit did not wait for gets its records in batches (`SPARE_STANDBY_DELAY_S`).
+
+The available space that the standby reports does not slow the sender. It limits the program's writes
+(`replica/standby_space.py`).
 
 After a stream's first acknowledgment, a second stream announces the chunks of large uploads before they are
 committed (`chunk_transfer.py`). If either stream fails, the sender closes both.
 
 A standby discards a write that does not fit, closes the stream and stays a standby. When the next probe
 reveals that, the sender stops keeping versions for it. It then alternates between probing and backoff until
-the standby has more available space or the volume has shrunk. `flow_control.py` has the exact rule, and the
-limit on unacknowledged versions.
+the standby has more available space or the volume has shrunk. A new sender knows of no refusal, so it tries
+even a full standby once. `flow_control.py` has the exact rule, and the window's limits.
 
 `StandbySession` is the other end of a sender's stream. A candidate uses `fetch`, which `serve_fetch` answers.
 `wire.py` defines the messages.
@@ -45,7 +63,7 @@ Invariants:
 - Only the task in `ReplicationSender.run` changes the state. A peer can choose among the transitions above,
   but cannot cause another one. Any other transition is a bug, and stops this volume replica.
 - A sender reports only acknowledgments of transactions that it has sent, and on each stream in rising order.
-- A version that changes only local rows keeps its position, and is not sent.
+- A version that changes only local rows (`volume_format/rows.py`) keeps its position, and is not sent.
 
 Source: `tracker/state.go` of etcd's Raft library, whose `StateProbe`, `StateSnapshot` and `StateReplicate`
 correspond to probing, catchup and streaming. The last two names are those of PostgreSQL's WAL sender.
@@ -197,7 +215,9 @@ class ReplicationSender:
         self._is_spare = False
         """Whether its last acknowledgment came after the commit of a write that it covers."""
         self._meter = _make_meter(volume_replica, node)
+        """Tells the core that a slow transfer is advancing, which extends its deadlines."""
         self._catch_up = ByteCounter(self._report_catch_up)
+        """Tells the core how many bytes of the first delta are sent."""
         self._pause_s = RETRY_FIRST_S
 
     def _report_catch_up(self, done_bytes: int, total_bytes: int) -> None:
