@@ -32,6 +32,8 @@ from colla.model.ids import MemberId, NodeId
 Digest = bytes
 UNKNOWN_DEPTH = 10**6
 Requirement = tuple[NodeId, MemberId, Role, frozenset[Digest]]
+INVITER = 1
+"""The position of the requirement on the inviter, among those of an admission."""
 
 
 class _OwnershipClaim(NamedTuple):
@@ -160,7 +162,8 @@ class _ReferenceResolver:
 
         record = self.facts[digest].record
         body = self.facts[digest].body
-        own = rank(record.log.node, record.log, record.number, record.digest)
+        comes_later = not self.facts[digest].is_own_removal
+        own = rank(record.log.node, comes_later, record.log, record.number, record.digest)
         return max(own, rank(body.claim.author)) if isinstance(body, AdmissionBody) else own
 
     # Judging one fact.
@@ -259,16 +262,17 @@ class _ReferenceResolver:
         fact = self.facts[digest]
         found = []
         for other_digest, other in self.facts.items():
-            if other_digest == digest:
+            if other_digest == digest or (fact.is_own_removal and other.is_own_removal):
                 continue
             had_seen = self._had_seen(other_digest, digest)
             body = other.body
-            for node, member, role, _ in requirements:
+            for position, (node, member, role, _) in enumerate(requirements):
                 match body:
                     case MemberRemovalBody(member=invalidated):
                         invalidates = invalidated == member
                     case NodeRemovalBody(node=invalidated_node):
-                        invalidates = invalidated_node == node
+                        is_spared = position == INVITER and self._uses_kept_file(fact, body)
+                        invalidates = invalidated_node == node and not is_spared
                     case RoleChangeBody(member=invalidated, role=lesser):
                         invalidates = (
                             invalidated == member
@@ -283,6 +287,11 @@ class _ReferenceResolver:
                 found.append(other_digest)
         return found
 
+    def _uses_kept_file(self, admission: MembershipFact, removal: NodeRemovalBody) -> bool:
+        assert isinstance(admission.body, AdmissionBody)
+        token = self._find_join_token_fact(admission.body)
+        return token in removal.kept_files and _as_join_token(self.facts[token]).is_recovery_file
+
     def _is_backdated(self, action: Digest, digest: Digest) -> bool:
         """Return whether the action omits a fact that it would have to name by its digest."""
         body = self.facts[action].body
@@ -290,6 +299,15 @@ class _ReferenceResolver:
         assert isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody)
         if fact.is_admin_action:
             return digest not in self.pasts[action] and len(body.past) < HEADS_MAX
+        if isinstance(fact.body, JoinTokenBody) and isinstance(body, NodeRemovalBody):
+            same_key = [
+                other
+                for other in body.kept_files
+                if other in self.facts
+                and isinstance(token := self.facts[other].body, JoinTokenBody)
+                and (self.facts[other].author, token.join_token) == (fact.author, fact.body.join_token)
+            ]
+            return bool(same_key) and digest not in same_key
         if not isinstance(fact.body, AdmissionBody):
             return False
         named = [self.facts[other].body for other in body.preserved_admissions if other in self.facts]

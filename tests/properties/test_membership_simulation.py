@@ -21,9 +21,11 @@ from lab.membership_reference import compute_verdicts
 pytestmark = pytest.mark.extended
 
 WORLDS = 5
+OWN_REMOVAL_SEEDS = (792, 2212, 4428)
+"""In these, a node's removal of itself decides a cycle."""
 
 
-@pytest.mark.parametrize("seed", range(2000, 2014))
+@pytest.mark.parametrize("seed", (*range(2000, 2014), *OWN_REMOVAL_SEEDS))
 def test_membership_invariants_hold(seed: int) -> None:
     assert run_membership_case(MembershipCase(seed)).problems == ()
 
