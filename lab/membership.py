@@ -300,6 +300,7 @@ class MembershipWorld:
                 role,
                 self.rng.choice((1, 1, 1, 2, 3)),
                 member,
+                recovery=own_node and member == NO_MEMBER,
             )
         except CollaError:
             return
@@ -351,7 +352,7 @@ class MembershipWorld:
                 case "remove":
                     body = administering.remove_member(member, "", self.now)
                 case "retire":
-                    body = administering.remove_node(node, "", self.now)
+                    body = administering.remove_node(node, "", self.now, retire=not byzantine)
                 case "revoke" if join_tokens:
                     author, join_token, _ = self.rng.choice(join_tokens)
                     body = administering.revoke_join_token(author, join_token)
@@ -399,7 +400,8 @@ class MembershipWorld:
             case 1:
                 return MemberRemovalBody(member, "", self.now.wall_s, places, (), past)
             case _:
-                return NodeRemovalBody(node, "", self.now.wall_s, places, (), past)
+                files = actor.membership.list_files_to_keep(node)
+                return NodeRemovalBody(node, "", self.now.wall_s, places, (), past, kept_files=files)
 
     def confirm(self, actor: MembershipNode, byzantine: bool) -> None:
         """Confirm a node that waits for it. Only a Byzantine actor confirms one of another member."""
