@@ -147,3 +147,19 @@ async def test_after_a_failed_update_a_snapshot_keeps_the_version_in_effect(wiki
     service = replace(entry.service, release=replace(entry.service.release, reverted=True))
     newer = record_newer_settings(replace(entry, service=service, in_effect=(entry.record, fallback)))
     assert msgspec.msgpack.decode(newer.encoded)[0]["burst"] == 3
+
+
+async def test_a_timestamp_beyond_the_calendar_does_not_stop_snapshots(wiki: Wiki) -> None:
+    year_10000 = msgspec.msgpack.Ext(-1, (999_999_999).to_bytes(4) + (253_402_300_799).to_bytes(8))
+    host = wiki.anna.host
+    entry = host.core.catalog.entry(wiki.service)
+    body = msgspec.msgpack.decode(entry.record.body)
+    body[2]["expires"] = year_10000
+    host.core.shared.writes.submit(
+        TOPIC_CATALOG, [(entry.record.key, msgspec.msgpack.encode(body))], host.clock.now()
+    )
+    wiki.group.run(5.0)
+    entry = wiki.eve.core.catalog.entry(wiki.service)
+    # Any other record of the service can claim the protocol.
+    claimed = replace(entry.service, min_protocol=NEXT, is_too_new=True)
+    assert record_newer_settings(replace(entry, service=claimed)).encoded == b""

@@ -57,8 +57,8 @@ def apply_fallbacks(encoded: bytes, kind: Any) -> bytes:
     """
     repair = _find_repair(kind)
     if repair is not None:
-        # The caller's own decoder reports what is malformed.
-        with suppress(*DECODE_ERRORS):
+        # The caller's own decoder reports what is malformed. A timestamp after 9999 raises `ValueError`.
+        with suppress(ValueError, *DECODE_ERRORS):
             raw = msgspec.msgpack.decode(encoded)
             repaired = repair(raw)
             if repaired != raw:

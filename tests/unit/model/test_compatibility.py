@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
+from colla.model.codes import apply_fallbacks, fallback
 from colla.model.compatibility import Since, drop_unknown, find_min_protocol
 
 
@@ -83,3 +84,12 @@ def test_a_member_of_a_union_is_read_by_its_own_fields() -> None:
 def test_a_value_without_a_known_part_is_refused(encoded: bytes) -> None:
     with pytest.raises(ValueError, match="known part"):
         drop_unknown(encoded, OldPlan)
+
+
+def test_a_timestamp_beyond_the_calendar_is_left_to_the_typed_decoder() -> None:
+    class Light(msgspec.Struct, array_like=True):
+        color: Annotated[Literal["red", "other"], fallback("other")]
+
+    year_10000 = msgspec.msgpack.Ext(-1, (999_999_999).to_bytes(4) + (253_402_300_799).to_bytes(8))
+    encoded = msgspec.msgpack.encode(["red", year_10000])
+    assert apply_fallbacks(encoded, Light) == encoded

@@ -61,6 +61,6 @@ def _encode_whole(written: WrittenSpecificationBody, known: SpecificationBody, s
         )
         origins = keep_unknown(msgspec.msgpack.decode(written.origins), known.origins, service.origins)
         return msgspec.msgpack.encode((specification, origins))
-    except DECODE_ERRORS:
+    except (ValueError, *DECODE_ERRORS):
         # Only a hostile author writes an unknown field that cannot be decoded, and no version would read it.
         return b""
