@@ -171,8 +171,8 @@ class RecordSet:
             record = parse_and_check_bounds(signed, self._config)
         except ValueError:
             return False
-        if record.min_protocol:
-            # It may have been too new when it arrived, and then only its known part was validated.
+        if record.min_protocol or topic.has_malformed_body(record):
+            # The version that received it has validated only the part that it knew.
             known = _try_read(topic, record)
             if known is None:
                 topic.has_dropped = True

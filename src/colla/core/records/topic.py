@@ -119,6 +119,17 @@ class TopicRecords:
     def _find_body_type(self, key: RecordKey) -> Any:
         return self._body_types.get(key.kind, self._body_types.get(ANY_KIND))
 
+    def has_malformed_body(self, record: Record) -> bool:
+        """Return whether the body fails to decode as the type of its kind."""
+        body_type = self._find_body_type(record.key)
+        if body_type is None or not record.body:
+            return False
+        try:
+            msgspec.msgpack.decode(record.body, type=body_type)
+        except DECODE_ERRORS:
+            return True
+        return False
+
     def find_min_protocol(self, key: RecordKey, body: bytes) -> int:
         """Return the lowest protocol that understands `body`."""
         body_type = self._find_body_type(key)

@@ -93,3 +93,15 @@ def test_an_upgrade_drops_a_record_that_only_claimed_to_be_new(lab: ModuleType) 
     lab.persist(upgraded, durable)
     assert upgraded.all_records(NOTES) == ()
     assert not durable.records
+
+
+def test_an_upgrade_drops_a_record_with_a_malformed_field_that_was_skipped_before(lab: ModuleType) -> None:
+    class NoteWithoutColor(msgspec.Struct, frozen=True, array_like=True):
+        text: str
+
+    durable = DurableState({}, {})
+    old = start(lab, 0, NoteWithoutColor, durable)
+    old.receive([lab.forge(1, 1, lab.key("a"), msgspec.msgpack.encode(["hello", 7])).signed])
+    lab.persist(old, durable)
+    assert len(durable.records) == 1
+    assert start(lab, 0, NewNote, durable).all_records(NOTES) == ()
