@@ -37,6 +37,7 @@ from colla.core.members.requests import SetMemberRole
 from colla.core.objects.names import ObjectNameBody, name_key
 from colla.core.records.topic import TopicRecords
 from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshot, SetManualSnapshot
+from colla.model import compatibility
 from colla.model import record as topics
 from colla.model.domains import DomainSettings, GroupDomain, HostBinding
 from colla.model.errors import CollaError
@@ -125,7 +126,12 @@ def test_an_unknown_role_is_the_lowest_also_in_a_proof_and_after_a_restart(
     assert ada.core.membership.role(member) is Role.MEMBER
 
 
-def test_a_newer_promotion_counts_only_after_the_upgrade(group: SimGroup) -> None:
+def test_a_newer_promotion_counts_only_after_the_upgrade(
+    group: SimGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (field,) = (field for field in msgspec.structs.fields(facts.RoleChangeBody) if field.name == "role")
+    marks = {facts.RoleChangeBody: ((field, compatibility.Since(NEXT, (Role.ADMINISTRATOR,))),)}
+    monkeypatch.setattr(compatibility, "_list_marks", lambda kind: marks.get(kind, ()))
     ada, bob, eve = group.hosts
     member = group.get_owner(bob).id
     spread(
@@ -134,6 +140,28 @@ def test_a_newer_promotion_counts_only_after_the_upgrade(group: SimGroup) -> Non
     upgrade(group, eve)
     assert ada.core.membership.role(member) is Role.GUEST
     assert eve.core.membership.role(member) is Role.ADMINISTRATOR
+
+
+def test_an_upgrade_reveals_no_promotion_that_only_claimed_to_be_newer(group: SimGroup) -> None:
+    ada, bob, eve = group.hosts
+    member = group.get_owner(eve).id
+    promotion = ada.core.shared.membership_admin.build_role_change(member, Role.ADMINISTRATOR)
+    spread(group, sign_fact(ada, promotion))
+    upgrade(group, bob)
+    assert ada.core.membership.role(member) is bob.core.membership.role(member) is Role.GUEST
+
+
+def test_a_removal_counts_although_a_later_field_has_the_wrong_type(group: SimGroup) -> None:
+    """`retire` stands for a field that the release before has skipped, so it has obeyed the removal."""
+    ada, bob, _ = group.hosts
+    removal = facts.NodeRemovalBody(bob.node, "", 0.0, (), (), (), retire="garbage")
+    assert bob.node not in ada.core.membership.resolve_with([sign_fact(ada, removal, 0)]).nodes
+
+
+def test_a_fact_never_counts_if_the_next_release_could_not_repair_it(group: SimGroup) -> None:
+    removal = facts.NodeRemovalBody(group[1].node, "", 0.0, (), (), ())
+    not_utf8 = extend(encode_body(removal)).replace(b"\xa3new", b"\xa1\xff")
+    assert facts.decode_body("retired", not_utf8) is None
 
 
 def test_a_newer_removal_counts_only_if_its_author_may_write_it(group: SimGroup) -> None:

@@ -23,7 +23,7 @@ from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
 from colla.core.records.topic import NUMBER_MAX, log_name
 from colla.model.codes import fallback
-from colla.model.compatibility import encode_canonical, find_min_protocol
+from colla.model.compatibility import drop_unknown, encode_canonical, find_min_protocol
 from colla.model.errors import DECODE_ERRORS
 from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import KEY, RANDOM_ID, GroupId, MemberId, NodeId, digest, is_valid_name
@@ -341,12 +341,16 @@ _decoder: msgspec.msgpack.Decoder[MembershipBody] = msgspec.msgpack.Decoder(Memb
 
 @memoized
 def decode_body(kind: str, data: bytes) -> MembershipBody | None:
-    """Decode a membership record's body. Return None if it is malformed or its kind is unknown."""
+    """Decode a membership record's body. Return None if it is malformed or its kind is unknown.
+
+    A malformed field takes its default, if it has one. The release before that field has skipped it, so its
+    author could otherwise make a fact vanish in an upgrade, and with it a part of later facts' causal past.
+    """
     if kind not in KINDS:
         return None
     try:
-        body = _decoder.decode(data)
-    except DECODE_ERRORS:
+        body = _decoder.decode(drop_unknown(data, MembershipBody))
+    except (ValueError, *DECODE_ERRORS):
         return None
     return body if kind_of(body) == kind else None
 
@@ -558,7 +562,8 @@ def parse_fact(
     Returns None if the body is malformed, wrongly signed or of an unknown type, or if it creates a different
     group. Whether the author was allowed to make the change is not checked here.
 
-    A record that needs more than `protocol` yields only what it takes away, or None.
+    A record that needs more than `protocol` yields only what it takes away, or None. So does one that claims
+    a higher protocol than it uses, or its author could hide a promotion until the other nodes upgrade.
     """
     try:
         # The records of a proof have not passed through the record set.
@@ -566,6 +571,8 @@ def parse_fact(
     except ValueError:
         return None
     body = decode_body(record.key.kind, record.body)
+    if record.min_protocol and record.min_protocol > find_min_protocol(body):
+        record = replace(record, is_too_new=True)
     if record.is_too_new:
         body = _keep_restrictions(body)
     match body:
