@@ -332,6 +332,20 @@ def test_the_owner_deploys_over_a_number_that_no_node_speaks() -> None:
     club.expect_on(club.group.hosts)
 
 
+def test_a_number_in_an_acceptance_does_not_keep_an_administrator_from_purging() -> None:
+    club = Club()
+    club.write(club.owner, requests.TransferService(club.id, club.get_member(club.other)))
+    code = club.group.wait_for_offer(club.id, club.other)
+    club.administrator.power_off()
+    club.write(club.other, requests.AcceptTransfer(club.id, code))
+    club.claim(club.other, "adopted", ABSURD)
+    club.administrator.start()
+    club.group.run(30.0)
+    assert club.administrator.core.catalog.entry(club.id).records.is_revocable
+    club.write(club.administrator, requests.RemoveService(club.id))
+    assert all(host.core.catalog.is_removed(club.id) for host in club.group.hosts)
+
+
 def test_an_old_node_neither_restores_nor_copies_a_newer_rollback_target() -> None:
     club = Club()
     club.use_new_setting(club.administrator)

@@ -733,7 +733,9 @@ class CatalogEditor:
         """
         self.catalog.require_changeable(service, author, only_restricts=True)
         entry = self.catalog.entry(service)
-        _require_final_transfer(entry)  # The tombstone would delete the acceptance that authorizes it.
+        # An administrator needs no confirmation, which a transfer that is too new may never get.
+        if not may_change(self._membership, author):
+            _require_final_transfer(entry)  # The tombstone would delete the acceptance that authorizes it.
         items: RecordItems = [(RecordKey(KIND_TOMBSTONE, service), b"")]
         for secret in entry.service.secrets:
             removed = SecretBody(entry.records.next_secret_revision(secret.name))
