@@ -61,7 +61,7 @@ def test_overwrite_replaces_and_references_previous_record(lab: ModuleType) -> N
 def test_write_on_a_full_disk_says_so(lab: ModuleType) -> None:
     book = lab.make_book()
     book._outbox.disk_full = True
-    with raises_code("disk_full"):
+    with raises_code("disk_full", match="disk is full"):
         book.write(NOTES, [(lab.key("a"), b"")], lab.instant())
 
 

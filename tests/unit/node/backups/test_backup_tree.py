@@ -332,7 +332,7 @@ def test_credentials_cannot_set_other_variables() -> None:
 
 async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with raises_code("restic_missing"):
+    with raises_code("restic_missing", match="apt install restic"):
         await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).create()
 
 
