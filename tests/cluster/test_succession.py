@@ -200,7 +200,8 @@ async def hand_over(
 ) -> None:
     """The giver leaves with one command. The successor accepts with the one that `node` advises."""
     async with club.step(f"{giver} leaves"):
-        await club.leave(last_node, "--successor", successor)
+        said = await club.leave(last_node, "--successor", successor)
+        assert "You could no longer reach your backups on" in " ".join(said.split())
         await wait_for_status(node, f"colla handover accept {giver}")
     async with club.step(f"{successor} accepts"):
         await node.run_colla("handover", "accept", giver, "--yes")

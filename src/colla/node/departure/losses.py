@@ -549,7 +549,20 @@ class LossFinder:
             planned = [service for service in self._node.backups.store.plans if service != ALL_SERVICES]
             if not all(map(self._is_backup_lost, planned)):
                 text += " Your backups could then be opened only with your recovery file or their keys."
-            yield Loss("membership", name, text)
+            hint = ""
+            if hosts := self._list_backup_hosts():
+                text += f" You could no longer reach your backups on {self._name_nodes(hosts)}."
+                hint = "To keep them, ask for a copy on a disk."
+            yield Loss("membership", name, text, hint)
+
+    def _list_backup_hosts(self) -> list[NodeId]:
+        """Return the nodes that stay, and to which the local member's backups go."""
+        repositories = [plan.target.repository for plan in self._node.backups.store.plans.values()]
+        return [
+            node.id
+            for node in self._core.membership.nodes()
+            if node.id not in self._gone and make_hosted_address(node.id) in repositories
+        ]
 
     def _is_offered(self, service: Service) -> bool:
         """Return whether an open offer keeps a service going without its owner. It does not in a removal."""
