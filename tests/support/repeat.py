@@ -112,7 +112,7 @@ def run_round(noted: Path, pytest_arguments: list[str]) -> str | None:
         The command that repeats the round's order if a test failed, or else None.
     """
     seed = random.randrange(10**9)
-    arguments = ["-q", "--tier=standard", "--no-loadscope-reorder", "-prepeat", f"--shuffle={seed}"]
+    arguments = ["-q", "--tier=standard", "--no-loadscope-reorder", "-psupport.repeat", f"--shuffle={seed}"]
     arguments += pytest_arguments
     command = f'make test ARGS="{shlex.join(arguments)}"'
     print(f"repeat: load {os.getloadavg()[0]:.1f}: {command}", flush=True)
