@@ -72,6 +72,8 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
 
         await eventually(at_rest, "its service stops everywhere, on its own node too")
         await first.ask(lambda client: client.transfer_service("web"))
+        assert await catalog(first) == {"web": ("anna", False)}, "its new owner must start it"
+        await first.ask(lambda client: client.activate("web"))
         await eventually(lambda: fetch_front_page(third, "web"), "the transferred service answers")
         assert await catalog(third) == {"web": ("anna", True)}
     finally:
