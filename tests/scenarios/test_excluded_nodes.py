@@ -158,12 +158,12 @@ def test_removed_node_stops_when_it_learns_of_its_removal() -> None:
 def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pytest.MonkeyPatch) -> None:
     wiki = SharedWiki()
     wiki.switch_without_friend("disallow")
-    is_allowed_node = Context.is_allowed_node
+    is_in_runs_on = Context.is_in_runs_on
 
     def ignore_own_exclusion(context: Context, service: ServiceId, node: NodeId) -> bool:
-        return node == context.me or is_allowed_node(context, service, node)
+        return node == context.me or is_in_runs_on(context, service, node)
 
-    monkeypatch.setattr(Context, "is_allowed_node", ignore_own_exclusion)
+    monkeypatch.setattr(Context, "is_in_runs_on", ignore_own_exclusion)
     wiki.group.heal()
     with pytest.raises(SafetyViolationError, match=rf"\([124]\) .*{wiki.friend.name}"):
         wiki.group.run(60.0)
