@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from support.sim.sim_groups import EffectRecorder, inject_message
 
+from colla.core.contract.config import CoreConfig, PresenceConfig, SupervisionConfig
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import (
     LocateQuery,
@@ -65,16 +66,21 @@ def test_late_node_gets_one_spare_that_is_trimmed_later(new_scenario):
 
 
 def test_no_spares_when_many_are_late_together(new_scenario):
-    scenario = new_scenario(6)
+    # A master notices only the late nodes that it monitors, so every node monitors all five others.
+    scenario = new_scenario(6, config=CoreConfig(presence=PresenceConfig(watchers=5)))
     group = scenario.group
     web = scenario.services["web"]
     busy = [*group.get_masters(web), *group.get_serving_hosts(web)]
+    (master,) = group.get_masters(web)
     for node in [host for host in group.hosts if host not in busy][:2]:
         node.stall(3.1)
-    # Heartbeats are up to a second apart, and these two must be late by the time that a spare is due.
-    group.run(0.7)
+    # Heartbeats are up to a second apart, so these two are late by 1.8 s and still online at 2.8 s. The spare
+    # becomes due between those times.
+    group.run(0.8)
     idle_runner(group, web).stall(2.4)
-    group.run(2.4)
+    group.run(2.0)
+    late_share = master.core.presence.suspects_share(master.clock.boot_s())
+    assert late_share > SupervisionConfig().suspects_share_max
     assert not nodes_with_event(group, "spare_started")
 
 
