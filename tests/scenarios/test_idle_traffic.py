@@ -25,7 +25,11 @@ class PeriodicFrames(HostObserver):
             InitialService(name=f"app{number}", consistency="consistent", volume_replicas=3)
             for number in range(volumes)
         )
-        play = ScenarioRun(Scenario(nodes=3, services=services, write_interval_s=1e5, volume_only=True), 0)
+        # A node counts the copies of its objects about once a minute, at a random time. A count lists an
+        # object for each service, so within the measured seconds it would look like a cost of the renewals.
+        config = {"copies.check_interval_s": 1e5}
+        scenario = Scenario(nodes=3, services=services, write_interval_s=1e5, volume_only=True, config=config)
+        play = ScenarioRun(scenario, 0)
         play.form_group()
         play.group.run(10.0)
         play.group.observers.append(self)
