@@ -50,11 +50,11 @@ INJECTED_FILE_NAME = "lies"
 
 
 class PermissiveContext(Context):
-    """A context that treats every node as allowed to master and run every service."""
+    """A context that treats every node as allowed to master, run and store every service."""
 
     __slots__ = ()
 
-    def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
+    def is_in_runs_on(self, service: ServiceId, node: NodeId) -> bool:
         return True
 
     def _filter_allowed(self, nodes: tuple[NodeId, ...], service: ServiceId) -> tuple[NodeId, ...]:
