@@ -128,7 +128,7 @@ class ModelVolume:
 
     def get_space(self, overdraft_bytes: int) -> VolumeSpace:
         stored = self.snapshots.space._asdict()
-        return VolumeSpace(overdraft_bytes=overdraft_bytes, **stored)
+        return VolumeSpace(is_open=True, overdraft_bytes=overdraft_bytes, **stored)
 
     async def measure(self, *, at_once: bool) -> None:
         await self.snapshots.measure_space(at_once=at_once)

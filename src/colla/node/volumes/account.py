@@ -144,6 +144,7 @@ class VolumeAccount:
             creator=self._creator,
             share_bytes=self._share_bytes,
             is_removed=self._is_removed,
+            is_open=True,
             has_plain_files=has_plain_files,
             current_bytes=stored.current_bytes - staged_bytes,
             protected_bytes=stored.protected_bytes,

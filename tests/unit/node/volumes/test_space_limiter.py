@@ -202,6 +202,29 @@ async def test_lowered_contribution_costs_history_but_permits_deletions(pair: Pa
     await program.commit(*file(b"journal", randbytes(8000)), PathDeletion(b"table"))
 
 
+async def test_neighbor_that_is_measured_before_it_has_a_store_takes_no_reserve(pair: Pair) -> None:
+    primary, _ = pair
+    program, _ = await make_history(primary, 1)
+    await primary.data.space_limiter.measure_usage()  # The table was written while there was space.
+    primary.contributed_bytes = MIB
+    primary.data.get_volume_replica(NEIGHBOR)
+    await primary.data.space_limiter.measure_usage()
+    assert not await store(primary, NEIGHBOR, file(b"page", randbytes(100_000)))
+    await program.commit(*file(b"journal", randbytes(8000)), PathDeletion(b"table"))
+
+
+async def test_full_node_that_measures_before_it_opens_a_store_permits_deletions(pair: Pair) -> None:
+    primary, standby = pair
+    await make_history(primary, 1)
+    await primary.data.close()
+    primary.contributed_bytes = MIB
+    primary.start()
+    await primary.data.space_limiter.measure_usage()
+    await primary.become_primary(standby)
+    program = await primary.launch()
+    await program.commit(*file(b"journal", randbytes(8000)), PathDeletion(b"table"))
+
+
 async def test_history_gives_way_to_temporary_files_which_refuse_no_write(pair: Pair) -> None:
     primary, _ = pair
     await make_history(primary, 8)

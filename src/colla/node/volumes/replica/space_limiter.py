@@ -70,6 +70,7 @@ class VolumeSpace(NamedTuple):
         size_bytes: The volume's size limit, or 0 if it is unknown. This is not one of the parts.
         creator: The member to whom it is charged.
         share_bytes: What all volumes of that member may be charged.
+        is_open: Whether its store is open. Otherwise the size of that is unknown, and counts as 0.
         has_plain_files: Whether new content also takes space as plain files, on a primary that cannot mount.
         cache_bytes: A backup's idle copy, and on a standby the plain files or corrupt store of earlier times.
             The spools of anonymous uploads count here too.
@@ -85,6 +86,7 @@ class VolumeSpace(NamedTuple):
     creator: MemberId = MemberId(b"")
     share_bytes: float = math.inf
     is_removed: bool = False
+    is_open: bool = False
     has_plain_files: bool = False
     current_bytes: int = 0
     protected_bytes: int = 0
@@ -385,8 +387,7 @@ class SpaceLimiter:
             await _tolerate_failure(service, consumer.measure(at_once=at_once))
         await self._measure_disk()
         space = self.usage
-        for service, volume in space.volumes.items():
-            self._last_spaces.setdefault(service, volume)
+        for service in space.volumes:
             self._update_overdraft(space, service)
         return self.usage
 
@@ -412,6 +413,8 @@ class SpaceLimiter:
         A volume thus keeps its reserve if neighbors or other programs have taken its available space.
         """
         volume = space.volumes.get(service, NO_SPACE)
+        if not volume.is_open:
+            return False  # Opening the store would otherwise look like growth by its whole size.
         last = self._last_spaces.get(service, volume)
         grown_bytes = volume.charged_bytes - last.charged_bytes
         grown_bytes -= volume.transient_bytes - last.transient_bytes
@@ -425,7 +428,7 @@ class SpaceLimiter:
     def settle_usage(self, service: ServiceId) -> NodeSpace:
         """Return `usage` with an overdraft that includes the volume's latest write."""
         space = self.usage
-        return self.usage if service in space.volumes and self._update_overdraft(space, service) else space
+        return self.usage if self._update_overdraft(space, service) else space
 
     # -- admitting ------------------------------------------------------------------------------------------
 
