@@ -371,7 +371,8 @@ class VolumeClients(HostObserver):
         """Return why the volume has not recovered yet, or "" if it has.
 
         Recovery requires a single primary, a write sent since `since_s` that it confirmed, enough volume
-        replicas in sync, and no lost note. This sends such a write if there is none.
+        replicas in sync, and no lost note. This sends such a write if there is none. If a fault has destroyed
+        the last copy of the service's object, no program can start, and only the write is not required.
 
         With `missing_links`, only the nodes that are linked to the primary must be in sync, and a note may
         still be on a disk that the primary cannot reach.
@@ -386,12 +387,15 @@ class VolumeClients(HostObserver):
             # An idle primary serves nobody, and without a link it cannot learn of the other.
             is_linked = partial(self.group.network.is_connected, running[0])
             open_hosts = [host for host in open_hosts if host in running or is_linked(host)]
-        if len(open_hosts) != 1 or running != open_hosts:
+        has_object = any(service.specification.object in host.objects.sizes for host in members)
+        needs_program = has_object or bool(running)
+        if len(open_hosts) != 1 or (needs_program and running != open_hosts):
             return f"(5) {len(open_hosts)} open output gates and {len(running)} programs"
         primary = open_hosts[0]
         if not missing_links and primary in self.disk_count.list_excluded_hosts():
             return f"(5) {primary.name} serves only because it has not learned of its exclusion"
-        if not self.writes or self.writes[-1][0] < since_s or self.writes[-1][2] is not primary:
+        lacks_write = not self.writes or self.writes[-1][0] < since_s or self.writes[-1][2] is not primary
+        if needs_program and lacks_write:
             self.send_request(primary)
             return "(5) no write is acknowledged"
         eligible = [
