@@ -11,6 +11,7 @@ from support.finding_texts import list_actions, list_codes
 from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.services.requests import SetAllowedNodes
+from colla.core.volumes.messages import VolumeConfiguration
 from colla.model.service import AllowedNodes
 from sim import scenario_actions as acts
 from sim.disk_count import GRACE_S
@@ -126,6 +127,64 @@ def test_silent_voter_keeps_its_place_until_a_successor_has_caught_up() -> None:
     wiki.group.run(15.0)
     assert list_voters(wiki) == {first, second, wiki.group[3]}
     destroy_primary(wiki)
+
+
+def get_configuration(wiki: SimulatedWiki, host: SimHost) -> VolumeConfiguration:
+    configuration = host.core.services.volumes.controllers[wiki.service].voter.durable.configuration
+    assert configuration is not None
+    return configuration
+
+
+def interrupt_removal_of_witness() -> tuple[SimulatedWiki, SimHost, SimHost]:
+    """Restart the primary while it takes the witness's vote, and switch off the only standby for good.
+
+    The primary cannot finish that change without a second disk, nor abandon it without the standby.
+
+    Returns:
+        The service, its primary and its witness.
+    """
+    wiki = SimulatedWiki("consistent", witness=True, min_replicas=2)
+    wait_for_min_replicas(wiki, 2)
+    primary, standby, witness = wiki.clients.rank_hosts()
+    witness.power_off()
+    world = wiki.group.world
+    assert world.run_until(lambda: get_configuration(wiki, primary).previous is not None, 30.0, 0.001)
+    standby.power_off()
+    primary.power_off()
+    primary.start()
+    witness.start()
+    return wiki, primary, witness
+
+
+def test_primary_that_inherits_a_change_of_voters_replaces_its_lost_standby() -> None:
+    wiki, primary, witness = interrupt_removal_of_witness()
+    wiki.group.run(2 * FAILOVER_S)
+    assert wiki.confirming_nodes(2.0) == [primary]
+    assert list_voters(wiki) == {primary, witness}
+    wiki.recover_without_loss()
+
+
+def test_adding_a_non_voter_does_not_end_an_inherited_change_of_voters() -> None:
+    """An earlier primary may have finished the change, and acknowledged writes that the old voters lack."""
+    wiki, primary, witness = interrupt_removal_of_witness()
+    inherited = get_configuration(wiki, primary)
+    wiki.apply(acts.LoseDeltas(at_s=0, node=witness.name))
+    wiki.group.run(2 * FAILOVER_S)
+    configuration = get_configuration(wiki, primary)
+    assert witness.node in configuration.non_voters
+    assert configuration.voter_sets == inherited.voter_sets
+    assert not wiki.confirming_nodes(2.0)
+    wiki.recover_without_loss()
+
+
+def test_owner_can_lower_min_replicas_during_an_inherited_change_of_voters() -> None:
+    wiki, primary, witness = interrupt_removal_of_witness()
+    wiki.apply(acts.LoseDeltas(at_s=0, node=witness.name))
+    wiki.group.run(FAILOVER_S)
+    wiki.apply(acts.ConfigureVolume(at_s=0, service="wiki", min_replicas=1))
+    wiki.group.run(FAILOVER_S)
+    assert wiki.confirming_nodes(2.0) == [primary]
+    wiki.recover_without_loss()
 
 
 @pytest.mark.parametrize("how", ["removed", "disallowed"])

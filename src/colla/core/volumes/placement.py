@@ -277,7 +277,8 @@ def plan_placement(
     A new node first gets the data, and gets a vote only when it has caught up.
 
     Args:
-        configuration: The current list of the volume's replicas, with no change of voters in progress.
+        configuration: The current list of the volume's replicas. During a change of voters, the plan starts
+            from the new ones, and only its non-voters may be applied.
         candidates: The nodes that are available.
         replica_count: The desired number of copies.
         reserved_slots: How many copies are offline but should not be replaced yet.

@@ -2,11 +2,12 @@
 
 Changing the voters takes two configurations, as in Raft's joint consensus. The first holds both the old and
 the new voter set. The second holds only the new set, and is issued when a quorum of both sets has accepted
-the first and the new voters have all earlier writes.
+the first and the new voters have all earlier writes. A primary that inherits such a change, and can neither
+finish nor abandon it, may add non-voters meanwhile to get a second disk.
 
 Invariants: no reconfiguration begins before a quorum has accepted the previous configuration under this
-ballot, and the confirmed position never decreases. No timeout, and no state of any node, lowers
-`min_replicas`.
+ballot, only one change of voters is in progress at a time, and the confirmed position never decreases. No
+timeout, and no state of any node, lowers `min_replicas`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.effects import ReplicateToStandbys
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresencePhase
-from colla.core.volumes import mode_switch, placement, quorum
+from colla.core.volumes import invariants, mode_switch, placement, quorum
 from colla.core.volumes.catch_up import PAUSE_S_MAX, CatchUpMeter
 from colla.core.volumes.messages import (
     LISTED_MAX,
@@ -115,6 +116,8 @@ class PrimaryState:
         self.began_s = self.leased_s = self._renewed_s = self._changed_s = now.boot_s
         self._changed_at = self.last_transaction
         """The last transaction that had been written when the current configuration was issued."""
+        self._is_change_inherited = configuration.previous is not None
+        """Whether the latest change of voters was begun by an earlier primary."""
         self._proposed_s = inf
         """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
         self._copied_transaction = -1
@@ -311,9 +314,11 @@ class PrimaryState:
         for node in self._list_ineligible() if self.needs_replan else ():
             # What a removed or disallowed node has acknowledged no longer counts.
             self._peers[node] = StandbyProgress(NEVER, behind_since_s=now.boot_s)
-        if self.configuration.previous is not None:
+        may_plan = self.configuration.previous is None
+        if not may_plan:
             self._finish_reconfiguration(now)
-        elif self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
+            may_plan = self._is_change_waiting_for_disk(now)
+        if may_plan and (self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s):
             self._plan_reconfiguration(service, storage_refusal, leaving, busy, now)
         if now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
             for node in filter(self._is_online, self.switch.awaited):
@@ -470,7 +475,7 @@ class PrimaryState:
     def is_configuration_committed(self) -> bool:
         """Whether a quorum has stored the current list of replicas, and no change of voters is in progress.
 
-        Only then may the next change begin.
+        Only then may the next change of voters begin.
         """
         return self.configuration.previous is None and self.is_accepted
 
@@ -540,7 +545,7 @@ class PrimaryState:
             if node in new.voting
         )
         # An earlier primary may have completed a reconfiguration that it began, without this node knowing.
-        harmless = configuration.revision > 0 or not configuration.consistent
+        harmless = not self._is_change_inherited or not configuration.consistent
         if (
             failing
             and self._changed_s < since_s
@@ -553,6 +558,11 @@ class PrimaryState:
                 replace(configuration, voter_set=old, previous=None, non_voters=non_voters), now
             )
 
+    def _is_change_waiting_for_disk(self, now: Instant) -> bool:
+        """Return whether a change of voters lacks a second disk, although its nodes had time to respond."""
+        is_overdue = self._changed_s < now.boot_s - self._config.lease_s
+        return self.configuration.previous is not None and is_overdue and self._lacks_second_disk
+
     def _plan_reconfiguration(
         self,
         service: Service,
@@ -563,7 +573,7 @@ class PrimaryState:
     ) -> None:
         configuration = self.configuration
         config = self._config
-        if not self.is_configuration_committed:
+        if not self.is_accepted:
             return
         self.needs_replan = False
         if service.is_too_new:
@@ -590,7 +600,7 @@ class PrimaryState:
         awaited = sum(now.boot_s - self._last_useful_s(node, now) < config.replace_after_s for node in away)
         quick = self._voter.contents.size_bytes <= config.quick_copy_bytes
         writes = self._choose_mode(service, online)
-        if writes == "consistent" and self._advance_switch(service, now):
+        if writes == "consistent" and configuration.previous is None and self._advance_switch(service, now):
             return
         # A primary that is drained or paused votes until its successor has taken over. Otherwise the
         # service would depend on a tie-breaker that is not the primary, and would stop if that node died.
@@ -637,7 +647,7 @@ class PrimaryState:
             non_voters = (self.successor, *non_voters)[:NON_VOTERS_MAX]
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
-        self.settled = plan.complete
+        self.settled = plan.complete and configuration.previous is None
         self._moving_to = plan.moving_to
         sites = [self._context.site_of(node) for node in configuration.data_nodes]
         self._unannounced = [
@@ -754,6 +764,7 @@ class PrimaryState:
             Whether the change has begun.
         """
         configuration = self.configuration
+        invariants.require(configuration.previous is None, "two changes of voters must not overlap")
         # A reconfiguration cannot finish without a lease, and an unfinished one makes the next election need
         # more voters.
         if self._lease_start_s() + self._config.lease_s <= now.boot_s:
@@ -770,6 +781,7 @@ class PrimaryState:
             self.settled = False
             return False
         self._proposed_s = inf
+        self._is_change_inherited = False
         others = [
             node
             for node in dict.fromkeys((*non_voters, *configuration.data_nodes))
