@@ -170,6 +170,21 @@ async def test_an_administrator_takes_the_apps_and_the_domain_with_one_click(nod
 
 
 @needs_browser
+async def test_the_dashboard_shows_what_is_left_above_the_apps(nodes: list[RealNode]) -> None:
+    _, giver, receiver = nodes
+    await giver.run_colla("deploy", giver.home.parent / "site", "--command", SERVE, "--volume", "/data")
+    await leave_to(giver, receiver, "notes", "blog", "site")
+    await receiver.run_colla("handover", "accept", GIVER, "--yes")
+    async with open_dashboard(receiver) as browser:
+        for text in ("and it has no backup", "Carla's phone has lost its access"):
+            notice = browser.tab.get_by_text(text)
+            await notice.wait_for(state="attached")
+            box = await notice.bounding_box()
+            apps = await browser.tab.locator("ul.apps").bounding_box()
+            assert box and apps and box["y"] < apps["y"], text
+
+
+@needs_browser
 async def test_an_administrator_who_accepted_early_is_asked_to_take_the_domain(nodes: list[RealNode]) -> None:
     receiver, giver, _ = nodes
     member = (await receiver.ask(Client.get_node)).member_name

@@ -21,6 +21,10 @@ const labels = {
   declined: names => `You have declined ${names.join(', ')}.`,
 }
 const POLL_INTERVAL_MS = 5000
+const NEXT_STEPS = ['backup_needed', 'backups_stopped', 'device_lost_access']
+
+/** Whether a finding says what is left to do after a handover. */
+export const isNextStep = finding => NEXT_STEPS.includes(finding.code)
 
 /** Changes whenever the list would accept something else. */
 const identify = ({ services, domains }) => [...services.map(({ code }) => code), ...domains].join()

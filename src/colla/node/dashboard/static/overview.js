@@ -4,7 +4,7 @@ import { encode, serviceUrl, session } from './api.js'
 import { AppIcon, ServiceIcon } from './app-icon.js'
 import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, useHealth, usePoll } from './components.js'
 import { findPanel } from './finding-kinds.js'
-import { Handovers } from './handovers.js'
+import { Handovers, isNextStep } from './handovers.js'
 import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
@@ -84,8 +84,9 @@ export function Overview({ status, activity, refresh }) {
   ]
   const [severity, headline, detail] = assessHealth(apps, losses)
   const offers = status.findings.filter(one => findPanel(one) === 'handover')
-  // The upgrade and the offers have notices of their own.
+  // The upgrade and the offers have notices of their own, and the steps after a handover follow the offers.
   const findings = causes.filter(one => !['upgrade', 'handover', 'loss', 'damage'].includes(findPanel(one)))
+    .filter(one => !isNextStep(one))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
     && findings[0]?.services.includes(app.service.name))
@@ -101,6 +102,9 @@ export function Overview({ status, activity, refresh }) {
         ...${{ status, refresh }} />`}
     </div>
     <${Handovers} ...${{ offers, refresh }} />
+    <div class="findings">
+      <${Findings} findings=${causes.filter(isNextStep)} ...${{ status, refresh }} />
+    </div>
     <ul class=${apps.length > 2 * ROW_TILES ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
       ${apps.map(app => html`<${AppTile} key=${app.service.id} ...${app} select=${select} />`)}
       ${!session.readOnly && apps.length < ROW_TILES && html`
