@@ -113,6 +113,42 @@ def test_planned_move() -> None:
     assert recorder.roles[wiki.primary] == PROMOTION
 
 
+def stop_primary_under_load(wiki: SimulatedWiki) -> bool:
+    """Run until the primary has stepped down, and return whether no standby has reported its last writes."""
+    old = wiki.primary
+    voters = {host: host.core.services.volumes.controllers[wiki.service].voter for host in wiki.group.hosts}
+    standbys = [voter for host, voter in voters.items() if host is not old]
+
+    def has_stepped_down() -> bool:
+        wiki.clients.write()
+        return all(voter.has_primary_stepped_down for voter in standbys)
+
+    wiki.longest_pause_s(3.0, 0.1)
+    old.stop()
+    assert wiki.group.world.run_until(has_stepped_down, 5.0, poll_interval_s=0.01) is not None
+    stored = max(mark.stored for voter in voters.values() for mark in voter.state.watermarks)
+    return all(voter.contents.position < stored for voter in standbys)
+
+
+def test_planned_move_under_load_reports_no_loss() -> None:
+    wiki = SimulatedWiki("consistent")
+    late_reports = 0
+    shown = []
+    for _ in range(3):
+        old = wiki.primary
+        standby = next(host for host in wiki.group.hosts if host is not old)
+        late_reports += stop_primary_under_load(wiki)
+        shown.append(wiki.status(standby).trouble)
+        wiki.expect_write_within(5.0)
+        wiki.group.run_until(lambda old=old: not old.is_up, 30.0)
+        old.start()
+        wiki.group.run(15.0)
+    assert late_reports
+    logged = [notice.text for host in wiki.group.hosts for _, notice in host.notices]
+    assert not [text for text in (*shown, *logged) if "lost data" in text]
+    assert not [text for text in logged if "--force" in text]
+
+
 def test_restore() -> None:
     recorder = RoleRecorder("consistent")
     wiki = recorder.wiki

@@ -265,6 +265,8 @@ class PrimaryElection:
         supporters = self._select_supporters(statuses)
         blocker = self._find_blocker(service, configuration, statuses, runs, now)
         self.wait_reason = blocker or ELECTING
+        if blocker and blocker.code == "no_quorum" and self._may_await_reports(statuses, now):
+            self.wait_reason = ELECTING
         if blocker:
             self.last_blocked_s = now.boot_s
         if (
@@ -319,6 +321,16 @@ class PrimaryElection:
             self.result = ElectionResult(
                 configuration, source, supporters[source], configuration.voter_set.voters[0] in supporters
             )
+
+    def _may_await_reports(self, statuses: dict[NodeId, VoterStatus], now: Instant) -> bool:
+        """Return whether voters may seem stale only because a primary was writing a moment ago.
+
+        A standby's storage reports its position once a second, so a watermark can be ahead of it that long.
+        """
+        if now.boot_s - self._voter.primary_seen_s >= self._config.lease_s:
+            return False
+        trusted = quorum.trusted_voters(statuses)
+        return any(status.configuration and node not in trusted for node, status in statuses.items())
 
     def _find_blocker(
         self,

@@ -343,6 +343,10 @@ def _find_quorum_blocker(
     obstacles = {
         "the disk is full on {}. Free some space": [node for node in online if context.disk_full(node)],
         "the disk of {} has lost data. Wait until all other volume replicas are online": [
+            node for node, status in statuses.items() if status.configuration is None
+        ],
+        # This may be no loss, because a standby's storage reports the latest writes up to a second late.
+        "some confirmed writes are not yet reported by {}. Wait until all volume replicas are online": [
             node for node in statuses if node not in trusted
         ],
         "its volume is on {}, where it is no longer allowed to run. Allow it again": [
