@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,6 +35,17 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
         ("About a.", ("a",), "a"),
         ("About b.", ("b",), "b"),
     ]
+
+
+def test_the_advice_about_several_stopped_backups_covers_each_app() -> None:
+    def advise(*fixes: Fix) -> list[list[str]]:
+        findings = [warn_about_service(name, kinds.BACKUPS_STOPPED, "", *fixes) for name in "ab"]
+        return [re.findall("`colla ([^`]+)`", finding.advice) for finding in merge_findings(findings)]
+
+    for_receiver = advise(Fix("back_up_all", value="REPOSITORY"), Fix("disable_backups"))
+    assert for_receiver == [["backup enable --all --to REPOSITORY"]]
+    for_giver = advise(Fix("disable_backups"))
+    assert for_giver == [["backup disable a"], ["backup disable b"]]
 
 
 def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:

@@ -249,13 +249,17 @@ def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
             finding.hint,
             tuple(replace(fix, service="") for fix in finding.fixes),
         )
-        groups.setdefault(key if finding.kind.grouping else finding, []).append(finding)
+        # A former owner can only disable the backups, which takes one command for each service.
+        is_separate = bool(finding.fixes) and finding.fixes[0].action == "disable_backups"
+        groups.setdefault(key if finding.kind.grouping and not is_separate else finding, []).append(finding)
     for group in groups.values():
         first = min(group, key=lambda finding: finding.service)
         names = tuple(sorted({finding.service for finding in group if finding.service}))
         if first.kind.grouping and len(names) > 1:
             text = first.kind.grouping.format(format_names(names, "apps"))
-            yield replace(first, text=text, service="", services=names, subject=Subject())
+            # That command would name only the first service. The dismissal covers all of them.
+            fixes = tuple(fix for fix in first.fixes if fix.action != "disable_backups")
+            yield replace(first, text=text, fixes=fixes, service="", services=names, subject=Subject())
         else:
             yield from (replace(finding, services=names) for finding in group)
 
