@@ -799,6 +799,11 @@ async def _change_hosted_repository(call: ApiCall[HostedRepositoryChange]) -> Em
         if name == call.core.member_name(member)
         or (len(name) >= ID_CHARS_MIN and member.hex().startswith(name))
     ]
+    if change.transfer_to and not owners:
+        # A former member's name gets a suffix once a present member takes it.
+        requested_name = call.core.membership.requested_name
+        former = filter(call.core.membership.former_member, host.store.used_bytes.copy())
+        owners = [member for member in former if requested_name(member) == name]
     if len(owners) != 1:
         text = f"This node stores {len(owners) or 'no'} repositories of a member {name!r}."
         raise CollaError("not_found", text, "Choose an ID from `colla backup hosted`.")

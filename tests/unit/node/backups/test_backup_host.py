@@ -20,9 +20,11 @@ from msgspec.structs import replace
 from support.error_codes import raises_code
 from support.node.hosting_group import ANNA, BEN, CARLA, MB, HostingGroup, name_file, stream
 from support.node.restic_repositories import KEY, create_fast_repository, list_packs, run_restic
+from support.sim.sim_groups import start_sim_group
 from support.waiting import eventually
 
-from colla.api.backups import BackupScheduleInfo
+from colla.api.backups import BackupScheduleInfo, HostedRepositoryChange
+from colla.core.members.requests import RemoveMember, RenameMember
 from colla.model.errors import CollaError
 from colla.node.api import backups as api
 from colla.node.backups import host
@@ -265,6 +267,27 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
     findings = (await api._enable_backups(call)).schedule.findings
     expected = [True] if is_allowed else []
     assert ["colla service runs-on wiki mine" in finding.hint for finding in findings] == expected
+
+
+async def test_a_former_member_is_found_by_a_reused_name_only_for_a_transfer() -> None:
+    group = start_sim_group(3)
+    desk, lost, new = group.hosts
+    former = group.get_owner(lost).id
+    present = group.get_owner(new).id
+    name = desk.core.member_name(former)
+    for request in (RemoveMember(former), RenameMember(present, name)):
+        group.call(desk, request)
+        group.run(1.0)
+    assert desk.core.member_name(present) == name
+    store = Mock(used_bytes={former: 1})
+    node = Mock(backup_host=Mock(store=store, call_store=AsyncMock()))
+    call = Mock(core=desk.core, node=node, path={"name": name}, resolve_member=lambda _: present)
+    call.body = HostedRepositoryChange(remove=True)
+    with raises_code("not_found"):
+        await api._change_hosted_repository(call)
+    call.body = HostedRepositoryChange(transfer_to=name)
+    await api._change_hosted_repository(call)
+    node.backup_host.call_store.assert_awaited_once_with(store.transfer, former, present)
 
 
 async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
