@@ -13,6 +13,7 @@ from support.error_codes import raises_code
 from support.node.release_bundles import write_failing_bundle
 from support.waiting import eventually
 
+from colla.api.invites import InviteRequest
 from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
@@ -106,6 +107,25 @@ async def test_the_withdrawal_of_the_running_release_is_reported(node: NodeDaemo
         await client.withdraw_release(build_version())
         assert "release_not_in_force" in [finding.code for finding in (await client.get_status()).findings]
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
+
+
+async def test_an_invite_warns_that_it_installs_a_withdrawn_release(
+    node: NodeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    monkeypatch.setenv("COLLA_BUNDLE", str(bundle))
+    await node.releases.publish([bundle])
+    async with Client(node.directory) as client:
+
+        async def list_codes() -> list[str]:
+            install = (await client.create_invite(InviteRequest())).install
+            assert install is not None
+            as_file = await node.installer_server.fetch_installers("")
+            return [finding.code for finding in (*install.findings, *as_file.findings)]
+
+        assert await list_codes() == []
+        await client.withdraw_release(build_version())
+        assert await list_codes() == ["release_not_in_force"] * 2
 
 
 async def test_the_owner_may_trust_a_former_publisher_until_the_release_is_withdrawn(

@@ -42,7 +42,12 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
-from colla.node.install.invite_bundles import InviteBundles, describe_age, find_published_installer
+from colla.node.install.invite_bundles import (
+    InviteBundles,
+    describe_age,
+    describe_withdrawal,
+    find_published_installer,
+)
 from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.links.addresses import format_address, is_public_ip, local_ips, with_default_port
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
@@ -51,6 +56,7 @@ from colla.node.links.relay_policy import find_public_relays
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import BackgroundTasks, run_all
 from colla.ticks import sleep_until_tick
+from colla.version import build_version
 
 log = logging.getLogger(__name__)
 
@@ -183,8 +189,9 @@ class InstallerServer:
         if not chosen:
             known = ", ".join(installer.platform or "this computer's platform" for installer in offered)
             raise CollaError("no_bundle", f"This node has installers only for {known}.", PUBLISH_HINT)
+        warnings = (*describe_age(chosen), *describe_withdrawal(self._core(), chosen[0].version))
         return InstallersResponse(
-            tuple([await self._bundles.fetch(installer) for installer in chosen]), describe_age(chosen)
+            tuple([await self._bundles.fetch(installer) for installer in chosen]), warnings
         )
 
     async def build_install_command(self, join_token: str) -> InstallCommandInfo | None:
@@ -214,6 +221,7 @@ class InstallerServer:
             addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
         if isinstance(found, Finding) and not public:
             warnings.append(found)
+        warnings += describe_withdrawal(self._core(), offered[0].version if offered else build_version())
         has_source = bool(addresses or published)
         return InstallCommandInfo(
             build_install_command(join_token, addresses, path, script, published) if has_source else "",

@@ -167,6 +167,15 @@ async def find_published_installer() -> PublishedInstaller | Finding | None:
     return Finding("warning", kinds.INSTALLER_UNPUBLISHED.code, text)
 
 
+def describe_withdrawal(core: Core, version: str) -> tuple[Finding, ...]:
+    """Return a warning if the group has withdrawn the version that an invite installs."""
+    if not core.members.releases.is_withdrawn(version):
+        return ()
+    text = f"The invite installs colla {version}, which an administrator has withdrawn."
+    hint = "If you do not trust that release, invite from a node that runs another one."
+    return (Finding("warning", kinds.RELEASE_NOT_IN_FORCE.code, text, hint),)
+
+
 def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:
     """Return a warning if the installers are older than this node's program."""
     version = installers[0].version if installers else ""
