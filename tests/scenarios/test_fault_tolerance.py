@@ -353,6 +353,62 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     assert (await summarize()).endswith(standby.NO_SPACE) and not preparer.list_pinned()
 
 
+async def test_draining_node_does_not_prepare_the_program_that_it_has_handed_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=VolumeSpec())
+    service = group[0].core.catalog.by_name("a")
+    (old,) = group.get_serving_hosts(service.id)
+    replicas = AsyncMock()
+    replicas.prepare_standby.return_value = 1
+    monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))
+    monkeypatch.setattr(standby, "now", old.clock.now)
+    preparer = standby.StandbyPreparer(lambda: old.core, replicas, AsyncMock(), old.post)
+    old.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
+    executor = old.core.services.executor
+    group.run_until(lambda: executor.would_accept(service, old.clock.now()), 60.0, "it is the last resort")
+    await preparer.prepare_due()
+    replicas.prepare_standby.assert_not_called()
+    old.contribute(DEFAULT_CONTRIBUTION)
+    group.run(10.0)
+    await preparer.prepare_due()
+    replicas.prepare_standby.assert_called_once()
+
+
+@pytest.mark.parametrize("outcome", [1, OSError("It broke.")], ids=["prepared", "failed"])
+async def test_planned_move_keeps_the_program_running_until_its_successor_has_tried_to_prepare_it(
+    monkeypatch: pytest.MonkeyPatch, outcome: object
+) -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, volume=VolumeSpec())
+    old, new = group.hosts
+    service = old.core.catalog.by_name("a")
+    replicas = AsyncMock()
+    replicas.prepare_standby.side_effect = [outcome]
+    monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))
+    monkeypatch.setattr(standby, "now", new.clock.now)
+    preparer = standby.StandbyPreparer(lambda: new.core, replicas, AsyncMock(), new.post)
+    preparer.publish()
+    old.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
+    for _ in range(60):
+        group.run(1.0)
+        assert old.is_serving(service.id)
+    assert new.core.services.executor.get_replica(service.id)
+    await preparer.prepare_due()
+    preparer.publish()
+    group.run_until(lambda: new.is_serving(service.id), 10.0, "it has moved")
+
+
+def test_failover_does_not_wait_for_the_preparation_of_a_standby() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=VolumeSpec())
+    old, *others = group.hosts
+    service = old.core.catalog.by_name("a").id
+    assert old.is_serving(service)
+    for host in others:
+        host.post(StandbysChanged({}, (service,)))
+    old.power_off()
+    group.run_until(lambda: any(host.is_serving(service) for host in others), 30.0, "it has failed over")
+
+
 @pytest.mark.parametrize("volume", [None, VolumeSpec()])
 @pytest.mark.parametrize("ready", [1, 2])
 def test_failover_prefers_the_standby_that_is_ready(volume: VolumeSpec | None, ready: int) -> None:

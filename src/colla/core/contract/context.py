@@ -55,6 +55,8 @@ class LocalNodeState:
         self.runtimes: InstalledRuntimes | UnsetType = UNSET
         self.standby_versions: dict[ServiceId, int] = {}
         """See `StandbyReport`."""
+        self.pending_standbys: tuple[ServiceId, ...] = ()
+        """See `StandbysChanged`."""
         self.primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
         """See `NodeAnnouncement`."""
         self.slow_flush_ms = 0

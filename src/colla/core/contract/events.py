@@ -383,9 +383,15 @@ class RuntimesChanged(CoreEvent, frozen=True):
 
 
 class StandbysChanged(CoreEvent, frozen=True):
-    """This node's preparation for taking over services has changed. `versions` is as in `StandbyReport`."""
+    """This node's preparation for taking over services has changed.
+
+    Attributes:
+        versions: As in `StandbyReport`.
+        pending: The services with a volume whose packages or images it has yet to try to install.
+    """
 
     versions: dict[ServiceId, int]
+    pending: tuple[ServiceId, ...] = ()
 
 
 class SiteChosen(CoreEvent, frozen=True):

@@ -1080,8 +1080,14 @@ class Executor:
         self._orders.on_switchover(peer, order, now)
 
     @handles(StandbysChanged)
-    def on_standbys_changed(self, versions: dict[ServiceId, int], now: Instant) -> None:
-        self._context.own.standby_versions = versions
+    def on_standbys_changed(
+        self, versions: dict[ServiceId, int], pending: tuple[ServiceId, ...], now: Instant
+    ) -> None:
+        own = self._context.own
+        own.pending_standbys = pending
+        if versions == own.standby_versions:
+            return
+        own.standby_versions = versions
         for node in self._context.dispatchers():
             self._context.outbox.send(node, StandbyReport(versions))
 

@@ -215,7 +215,9 @@ class PrimaryElection:
             self._voter.on_prepare(self.ballot, now)
         configuration = quorum.newest_configuration(self._collect_statuses(now).values())
         listed = (*(configuration.all_nodes if configuration else ()), service.origin.bootstrap_node)
-        wants_handover = self._urgent and not self._voter.is_checking(now)
+        # The primary stops its program for a handover, which should not then wait for packages or images.
+        is_installed = service.id not in self._context.own.pending_standbys
+        wants_handover = self._urgent and is_installed and not self._voter.is_checking(now)
         for node in online:
             answer = self._answers.get(node)
             concerned = (

@@ -6,7 +6,8 @@ artifact is pinned, and the environment keeps its results for as long as the art
 Without this, the fault-tolerance report could promise a failover to a node that cannot start the service.
 
 Invariants: the node reports a service as prepared only after that has succeeded for the current version. Pins
-use only contributed disk space that nothing else needs, and end when that space is needed.
+use only contributed disk space that nothing else needs, and end when that space is needed. A planned move to
+this node waits for one attempt to prepare the service, and no longer, whatever its result.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.core.contract.events import StandbysChanged
+from colla.core.contract.views import ProgramPhase
 from colla.core.node import Core
 from colla.core.services.messages import SERVICES_REPORTED_MAX
 from colla.core.services.readiness import UNPREPARED_CHARS_MAX, ReadinessReport, ServiceReadiness
@@ -125,31 +127,52 @@ class StandbyPreparer:
                 await asyncio.wait_for(self._asked.wait(), time_until_tick(ROUND_INTERVAL_S))
             self._asked.clear()
             await self.prepare_due()
-            self._publish()
+            self.publish()
 
-    def _publish(self) -> None:
+    def publish(self) -> None:
+        """Tell the core what is prepared and what is pending, if that has changed."""
         states = list(self._states.items())[:SERVICES_REPORTED_MAX]
         versions = {service: state.version if state.is_prepared else 0 for service, state in states}
-        if versions != self._core().own.standby_versions:
-            self._post(StandbysChanged(versions))
+        core = self._core()
+        pending = tuple(service.id for service in core.catalog.services() if self._is_pending(service))
+        if (versions, pending) != (core.own.standby_versions, core.own.pending_standbys):
+            self._post(StandbysChanged(versions, pending))
+
+    def _is_pending(self, service: Service) -> bool:
+        """Return whether a service with a volume needs a preparation that has not been tried yet."""
+        if service.specification.volume is None or not self._needs_preparation(service):
+            return False
+        replica = self._core().services.executor.get_replica(service.id)
+        if replica is not None and replica.version != service.specification.version:
+            return False  # Only the current version is ever prepared, so that replica would wait forever.
+        state = self._states.get(service.id)
+        return state is None or (state.fits and state.due_s == -inf)
 
     async def prepare_due(self) -> None:
-        """Prepare the services that are due and that this node would accept now, the smallest first."""
+        """Prepare the services that are due: those that are moving here, and then the smallest first."""
         for _ in self._allocate():
-            self._publish()
-            due = [service for service in self._allocate() if self._states[service.id].due_s <= now().boot_s]
-            if not (
-                due := [
-                    service for service in due if self._core().services.executor.would_accept(service, now())
-                ]
-            ):
+            self.publish()
+            due = [service for service in self._allocate() if self._is_due(service)]
+            if not due:
                 return
-            await self._prepare(
-                min(
-                    due,
-                    key=lambda service: (self._states[service.id].due_s, service.specification.object_bytes),
-                )
-            )
+            await self._prepare(min(due, key=self._rank))
+
+    def _is_due(self, service: Service) -> bool:
+        if self._states[service.id].due_s > now().boot_s:
+            return False
+        if self._is_moving_here(service):
+            return self._is_pending(service)
+        # A draining node would accept the programs that it has just handed over, but only as a last resort.
+        core = self._core()
+        return not core.contribution.draining and core.services.executor.would_accept(service, now())
+
+    def _rank(self, service: Service) -> tuple[bool, float, int]:
+        can_wait = not self._is_moving_here(service)
+        return can_wait, self._states[service.id].due_s, service.specification.object_bytes
+
+    def _is_moving_here(self, service: Service) -> bool:
+        """Return whether the service has a replica here that waits for this node to become the primary."""
+        return self._core().services.executor.program_phase(service.id) is ProgramPhase.WAITING
 
     def _needs_preparation(self, service: Service) -> bool:
         kind = choose_environment(service.specification, self._core().contribution.environments)
@@ -183,7 +206,8 @@ class StandbyPreparer:
     async def _prepare(self, service: Service) -> None:
         state = self._states[service.id]
         specification = self._core().services.keyring.reveal_variables(service.id, service.specification)
-        repair = state.repair_due_s <= now().boot_s
+        # A repair replaces files, which a program that may be launched at any moment would be using.
+        repair = state.repair_due_s <= now().boot_s and not self._is_moving_here(service)
         try:
             await self._fetch(specification.object, self._core().identity.node)
             state.size_bytes = await self._replicas.prepare_standby(specification, repair=repair)
