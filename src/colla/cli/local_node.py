@@ -171,7 +171,8 @@ async def follow_last_writes(
     """Poll the local node until `is_done` accepts its status, and show how it sends programs' last writes.
 
     Args:
-        timeout_s: When to give up. It counts from the end of the sending, which the node ends if it stalls.
+        timeout_s: When to give up. It counts from the end of the sending, which the node ends if it stalls,
+            and from the last time that fewer replicas were left than ever before.
     Returns:
         The last status, also after a timeout.
     Raises:
@@ -179,11 +180,15 @@ async def follow_last_writes(
     """
     until_s = time.monotonic() + timeout_s
     before_bytes = inf
+    fewest_replicas = inf
     while True:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             node = await client.get_node()
         now_s = time.monotonic()
         sending = [volume.service for volume in node.volumes if volume.state == "sending"]
+        if node.replicas < fewest_replicas:
+            fewest_replicas = node.replicas
+            until_s = now_s + timeout_s
         if is_done(node) or (now_s >= until_s and not sending):
             return node
         if sending:
@@ -406,8 +411,9 @@ async def drain(
 ) -> None:
     """Move all replicas from this node to other nodes, and accept none until `colla node resume`.
 
-    A program with a volume starts on another node once its last writes have arrived there. The timeout does
-    not apply while they are being sent. The node keeps storing a volume until another node has replaced it.
+    Programs with volumes move one at a time. Each starts on another node once its last writes have arrived
+    there. The timeout starts again with each move, and does not apply while last writes are being sent. The
+    node keeps storing a volume until another node has replaced it.
 
     With --now, the command waits only for those last writes. With --no-wait or after Ctrl-C, the node sends
     them in the background.

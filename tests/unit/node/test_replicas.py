@@ -17,6 +17,7 @@ import psutil
 import pytest
 from support.node.replica_manager import create_replica_manager
 from support.sandboxes import needs_bubblewrap
+from support.virtual_time import VirtualTimeLoop
 from support.waiting import eventually
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
@@ -60,6 +61,32 @@ async def test_stop_fails_while_environment_is_unavailable(replicas: ReplicaMana
     cast(Any, replicas)._tracked[REPLICA] = TrackedReplica("process", ServiceId(b"s" * 16), 1, "0b" * 32)
     outcome = await replicas.stop(STOP)
     assert isinstance(outcome, StopFailed) and "'process' is not available" in outcome.why
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_drain_is_awaited_for_as_long_as_fewer_replicas_are_left(
+    replicas: ReplicaManager, is_restarted: bool
+) -> None:
+    running = [ReplicaId(bytes([number]) * 16) for number in range(4)]
+    manager = cast(Any, replicas)
+    manager._endpoints.update(dict.fromkeys(running))
+
+    async def move_one_every_20_s() -> None:
+        for replica in running:
+            await asyncio.sleep(20.0)
+            manager._remove_endpoint(replica)
+            if is_restarted:
+                manager._endpoints[replica] = None
+
+    async def wait() -> tuple[bool, float]:
+        began_s = asyncio.get_running_loop().time()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(move_one_every_20_s())
+            is_empty = await replicas.wait_until_empty(30.0)
+            return is_empty, round(asyncio.get_running_loop().time() - began_s)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        assert runner.run(wait()) == ((False, 30) if is_restarted else (True, 80))
 
 
 async def test_stopping_unknown_replica_succeeds(replicas: ReplicaManager) -> None:

@@ -65,6 +65,7 @@ from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import invariants, placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot, is_authentic_message
+from colla.core.volumes.drain import DrainSequencer
 from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -995,7 +996,9 @@ class VolumeController:
         if isinstance(role, HandingOver):
             resumed = Suspended(state, role.suspended_until_s) if is_suspended(role, now) else Serving(state)
             self._change_role(RoleTrigger.HANDOVER_CANCELED, resumed)
-        if state.successor is not None and state.is_caught_up(state.successor, now) and state.is_accepted:
+        if state.successor is None or not (state.is_caught_up(state.successor, now) and state.is_accepted):
+            return
+        if self._program is not ProgramPhase.RUNNING or self._subsystem.drain.try_begin_move(service.id, now):
             why = f"it is moving to {self._context.node_name(state.successor)}"
             self._programs.stop_program(self.service, why, now, self._context.config.supervision.drain_s)
 
@@ -1143,6 +1146,7 @@ class VolumeSubsystem:
 
     Args:
         programs: Launches and stops the services' programs on this node.
+        drain: Decides which program may move next while this node is draining.
         objects_bytes: Returns how much of the contributed disk space other stored files use.
         send_keys: Sends the decryption keys of a service's secrets to a standby node.
         publish_branches: Tells the group of a service's local branches, if they have changed.
@@ -1152,6 +1156,7 @@ class VolumeSubsystem:
         self,
         context: Context,
         programs: LocalPrograms,
+        drain: DrainSequencer,
         objects_bytes: Callable[[], int],
         send_keys: Callable[[ServiceId, NodeId], None],
         publish_branches: Callable[[ServiceId, Sequence[VolumeBranch], Instant], None],
@@ -1161,6 +1166,7 @@ class VolumeSubsystem:
         self._context = context
         self._objects_bytes = objects_bytes
         self.programs = programs
+        self.drain = drain
         self.controllers: dict[ServiceId, VolumeController] = {}
         self.snapshot_usages: tuple[SnapshotUsage, ...] = ()
         self.awake_s = NEVER

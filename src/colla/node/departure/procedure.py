@@ -32,6 +32,7 @@ from colla.node.departure.losses import LossFinder, list_departure_losses
 from colla.node.departure.successors import resolve_succession
 from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
+from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
 
 log = logging.getLogger(__name__)
@@ -139,7 +140,7 @@ class GroupDeparture:
         if not skip_drain and node.core.context.online_peers():
             await self._wait_for_copies(STALL_S, force)
             await ShutdownTimer().wait_for(
-                "replicas to move to other nodes", node.replicas.wait_until_empty(DRAIN_WAIT_S), DRAIN_WAIT_S
+                "replicas to move to other nodes", self._wait_for_moves(), HANDOVER_S_MAX
             )
         if not force:
             await node.send_last_writes()
@@ -157,6 +158,16 @@ class GroupDeparture:
             log.warning(
                 "%sleaving without a copy of: %s", STOPPING_LOG_PREFIX, " ".join(loss.text for loss in lost)
             )
+
+    async def _wait_for_moves(self) -> None:
+        """Wait until the replicas have left, and the last program with a volume has had its turn to start.
+
+        Once this node has left, it cannot take that program back, and the others begin to replace its copies.
+        """
+        await self._node.replicas.wait_until_empty(DRAIN_WAIT_S)
+        drain = self._node.core.services.volumes.drain
+        while drain.get_moving_service(now()) is not None:  # noqa: ASYNC110 - the core announces no such event
+            await asyncio.sleep(POLL_S)
 
     async def _wait_for_copies(self, stall_s: float, force: bool) -> None:
         """Wait until others have all that this node stores now. Raise `last_copy` if not, unless `force`."""

@@ -317,7 +317,7 @@ class ReplicaManager:
         self._all_attached = asyncio.Event()
         self._kinds_changed = asyncio.Event()
         """Set whenever an environment is attached or detached."""
-        self._empty = asyncio.Event()
+        self._endpoint_removed = asyncio.Event()
         self.drainer = RequestDrainer()
         self._own_address = own_address
         self._find_base_url = find_base_url
@@ -931,14 +931,16 @@ class ReplicaManager:
         )
 
     async def wait_until_empty(self, timeout_s: float) -> bool:
-        """Wait until no replica runs on this node. Return False on timeout."""
-        if not self._endpoints:
-            return True
-        self._empty.clear()
-        try:
-            await asyncio.wait_for(self._empty.wait(), timeout_s)
-        except TimeoutError:
-            return False
+        """Wait until no replica runs on this node. Return False if none has left for `timeout_s`."""
+        # Only a new minimum is progress, because a program that keeps restarting also leaves again and again.
+        while count := len(self._endpoints):
+            try:
+                async with asyncio.timeout(timeout_s):
+                    while len(self._endpoints) >= count:
+                        self._endpoint_removed.clear()
+                        await self._endpoint_removed.wait()
+            except TimeoutError:
+                return False
         return True
 
     def list_used_objects(self) -> list[str]:
@@ -947,8 +949,7 @@ class ReplicaManager:
 
     def _remove_endpoint(self, replica: ReplicaId) -> None:
         self._endpoints.pop(replica, None)
-        if not self._endpoints:
-            self._empty.set()
+        self._endpoint_removed.set()
 
     # -- environments ---------------------------------------------------------------------------------------
 

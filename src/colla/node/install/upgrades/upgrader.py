@@ -70,7 +70,7 @@ RETRY_S_MAX = 3600.0
 UNPACK_TIMEOUT_S = 900.0
 COMPILE_S = 180.0
 DRAIN_S = 30.0
-"""Replicas that have not moved after this long, usually because no other node has room, are restarted."""
+"""If no replica moves for this long, usually because no other node has room, the rest are restarted."""
 CATCH_UP_S = 120.0
 """The longest time for which a restarted node keeps the lock."""
 CAUGHT_UP_LAG_S = 1.0
