@@ -398,15 +398,23 @@ async def test_planned_move_keeps_the_program_running_until_its_successor_has_tr
     group.run_until(lambda: new.is_serving(service.id), 10.0, "it has moved")
 
 
-def test_failover_does_not_wait_for_the_preparation_of_a_standby() -> None:
+@pytest.mark.parametrize("cause", ["failure", "pause", "pause during a drain"])
+def test_an_app_that_is_down_does_not_wait_for_the_preparation_of_a_standby(cause: str) -> None:
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=VolumeSpec())
     old, *others = group.hosts
     service = old.core.catalog.by_name("a").id
     assert old.is_serving(service)
     for host in others:
         host.post(StandbysChanged({}, (service,)))
-    old.power_off()
-    group.run_until(lambda: any(host.is_serving(service) for host in others), 30.0, "it has failed over")
+    if cause == "pause during a drain":
+        old.contribute(replace(DEFAULT_CONTRIBUTION, draining=True))
+        group.run(20.0)
+        assert old.is_serving(service)
+    if cause == "failure":
+        old.power_off()
+    else:
+        old.contribute(replace(DEFAULT_CONTRIBUTION, paused=True))
+    group.run_until(lambda: any(host.is_serving(service) for host in others), 15.0, "it runs again")
 
 
 @pytest.mark.parametrize("volume", [None, VolumeSpec()])

@@ -75,7 +75,7 @@ from colla.core.services.secrets import KeyDistributor, SecretKeyring
 from colla.core.services.switchover import MoveRequester
 from colla.core.services.variable_keys import VariableKeyFetcher
 from colla.core.volumes.controller import VolumeSubsystem
-from colla.core.volumes.drain import DrainSequencer
+from colla.core.volumes.moves import MoveSequencer
 from colla.core.volumes.status import VolumeStatusCollector
 from colla.late_binding import LateBound
 from colla.model.contribution import AgentKind
@@ -276,7 +276,7 @@ class ServiceSubsystems:
         self.volumes = VolumeSubsystem(
             context,
             self.executor,
-            DrainSequencer(context, self.user),
+            MoveSequencer(context, self.user),
             objects.holdings.count_bytes_besides_volumes,
             self.key_distributor.send_to_standby,
             findings.set_aside.publish,

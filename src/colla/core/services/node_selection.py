@@ -298,7 +298,10 @@ class NodeSelector:
                 starting = reported.extended_s < self._config.launch_timeout_s
             if starting and (service := self._context.catalog.service(mastership.service)):
                 # With a volume, the start includes the release command, which can take an hour.
-                starting = not (service.specification.volume and service.release.state == "pending")
+                is_releasing = service.release.state == "pending"
+                # The successor of a program that still serves waits for its turn, and starts nothing yet.
+                is_waiting = mastership.ready_count() > 0
+                starting = not (service.specification.volume and (is_releasing or is_waiting))
             count += starting or node in mastership.offers
         return count
 

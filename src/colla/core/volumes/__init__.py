@@ -9,7 +9,7 @@ See docs/explanation/primary-election.md.
 - `voter`: the local volume replica, its promises, and replication from the primary.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.
-- `drain`: moving the programs of a draining node one at a time.
+- `moves`: when a planned move may stop its program.
 - `mode_switch`: the switch from `available` to `consistent` mode.
 - `event_log`: the lines that explain a failover in the node's log.
 - `invariants`: the checks that stop a volume replica before a bug can lose a write.

@@ -65,7 +65,6 @@ from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import invariants, placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot, is_authentic_message
-from colla.core.volumes.drain import DrainSequencer
 from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -82,6 +81,7 @@ from colla.core.volumes.messages import (
     VolumeStatusReply,
     VoterStatus,
 )
+from colla.core.volumes.moves import MoveSequencer
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.requests import HandOverVolumes, StartFromLocalCopy, SuspendProgram
 from colla.core.volumes.roles import (
@@ -786,7 +786,9 @@ class VolumeController:
             election = PrimaryElection(self._context, self.voter, self._subsystem.awake_s, now)
             self._change_role(reason, Candidate(election))
         runs = self._program is ProgramPhase.RUNNING
-        election.advance(service, now, urgent=runs or self._program is ProgramPhase.WAITING, runs=runs)
+        waits = self._program is ProgramPhase.WAITING
+        is_preparing = waits and self._subsystem.moves.should_prepare_first(service.id, now)
+        election.advance(service, now, urgent=runs or waits, runs=runs, is_preparing=is_preparing)
         self._update_role(now)
         match self.role:
             case Elected() if election.is_primary:
@@ -998,7 +1000,7 @@ class VolumeController:
             self._change_role(RoleTrigger.HANDOVER_CANCELED, resumed)
         if state.successor is None or not (state.is_caught_up(state.successor, now) and state.is_accepted):
             return
-        if self._program is not ProgramPhase.RUNNING or self._subsystem.drain.try_begin_move(service.id, now):
+        if self._program is not ProgramPhase.RUNNING or self._subsystem.moves.try_begin_move(service.id, now):
             why = f"it is moving to {self._context.node_name(state.successor)}"
             self._programs.stop_program(self.service, why, now, self._context.config.supervision.drain_s)
 
@@ -1146,7 +1148,7 @@ class VolumeSubsystem:
 
     Args:
         programs: Launches and stops the services' programs on this node.
-        drain: Decides which program may move next while this node is draining.
+        moves: Decides when a planned move may stop its program.
         objects_bytes: Returns how much of the contributed disk space other stored files use.
         send_keys: Sends the decryption keys of a service's secrets to a standby node.
         publish_branches: Tells the group of a service's local branches, if they have changed.
@@ -1156,7 +1158,7 @@ class VolumeSubsystem:
         self,
         context: Context,
         programs: LocalPrograms,
-        drain: DrainSequencer,
+        moves: MoveSequencer,
         objects_bytes: Callable[[], int],
         send_keys: Callable[[ServiceId, NodeId], None],
         publish_branches: Callable[[ServiceId, Sequence[VolumeBranch], Instant], None],
@@ -1166,7 +1168,7 @@ class VolumeSubsystem:
         self._context = context
         self._objects_bytes = objects_bytes
         self.programs = programs
-        self.drain = drain
+        self.moves = moves
         self.controllers: dict[ServiceId, VolumeController] = {}
         self.snapshot_usages: tuple[SnapshotUsage, ...] = ()
         self.awake_s = NEVER

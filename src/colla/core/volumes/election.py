@@ -84,6 +84,7 @@ class PrimaryElection:
         """When (boot clock) the election was last blocked by something that would block any candidate."""
         self.failures = 0
         self._urgent = False
+        self._is_preparing = False
         self._seen_version = NO_POSITION
         """The version of the configuration seen in the pre-vote.
 
@@ -125,7 +126,9 @@ class PrimaryElection:
         self.next_s = now.boot_s
         self._last_broadcast_s = NEVER
 
-    def advance(self, service: Service, now: Instant, *, urgent: bool, runs: bool) -> None:
+    def advance(
+        self, service: Service, now: Instant, *, urgent: bool, runs: bool, is_preparing: bool
+    ) -> None:
         """Send the vote requests that are due and evaluate the responses. This sets `result` once the
         election is won.
 
@@ -134,10 +137,12 @@ class PrimaryElection:
         Args:
             urgent: Whether the service's program on this node needs it to be the primary.
             runs: Whether that program is still running from when this node was last primary.
+            is_preparing: Whether a primary should not hand over yet, because the program could not start.
         """
         if urgent and not self._urgent:
             self.began_s = self.last_blocked_s = self.next_s = now.boot_s
         self._urgent = urgent
+        self._is_preparing = is_preparing
         if self.ballot is not None and self._is_ballot_lost(self.ballot, service, now):
             self._restart(now)
         self._send_prepares(service, now)
@@ -215,9 +220,7 @@ class PrimaryElection:
             self._voter.on_prepare(self.ballot, now)
         configuration = quorum.newest_configuration(self._collect_statuses(now).values())
         listed = (*(configuration.all_nodes if configuration else ()), service.origin.bootstrap_node)
-        # The primary stops its program for a handover, which should not then wait for packages or images.
-        is_installed = service.id not in self._context.own.pending_standbys
-        wants_handover = self._urgent and is_installed and not self._voter.is_checking(now)
+        wants_handover = self._urgent and not self._is_preparing and not self._voter.is_checking(now)
         for node in online:
             answer = self._answers.get(node)
             concerned = (

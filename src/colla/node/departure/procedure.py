@@ -165,8 +165,8 @@ class GroupDeparture:
         Once this node has left, it cannot take that program back, and the others begin to replace its copies.
         """
         await self._node.replicas.wait_until_empty(DRAIN_WAIT_S)
-        drain = self._node.core.services.volumes.drain
-        while drain.get_moving_service(now()) is not None:  # noqa: ASYNC110 - the core announces no such event
+        moves = self._node.core.services.volumes.moves
+        while moves.get_moving_service(now()) is not None:  # noqa: ASYNC110 - the core announces no such event
             await asyncio.sleep(POLL_S)
 
     async def _wait_for_copies(self, stall_s: float, force: bool) -> None:

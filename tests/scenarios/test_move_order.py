@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from colla.core.contract.events import StandbysChanged
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.requests import CreateService, ServiceWritten
+from colla.model.contribution import AgentKind
 from colla.model.service import VolumeSpec
 from sim.checkers import SafetyChecker
 from sim.environment import ReplicaBehavior
@@ -16,11 +18,11 @@ APPS = 3
 STEP_S = 0.25
 
 
-def start_apps_on_one_node(ready_s: float) -> tuple[SimGroup, SimHost]:
+def start_apps_on_one_node(ready_s: float, nodes: int = 4) -> tuple[SimGroup, SimHost]:
     """Return a group and its node that runs all apps. From now on, a program needs `ready_s` to start."""
     group = SimGroup(1, contribution=replace(DEFAULT_CONTRIBUTION, memory_bytes=64 << 30))
     SafetyChecker(group)
-    group.grow(4)
+    group.grow(nodes)
     group.run(4.0)
     first = group.hosts[0]
     for number in range(APPS):
@@ -60,7 +62,7 @@ def test_the_next_app_stops_only_when_the_previous_one_serves_again() -> None:
 
 def test_the_draining_node_knows_when_its_last_app_serves_again() -> None:
     group, first = start_apps_on_one_node(6.0)
-    sequencer = first.core.services.volumes.drain
+    sequencer = first.core.services.volumes.moves
     first.contribute(replace(first.contribution, draining=True))
     group.run_until(
         lambda: not any(map(first.is_serving, group.services)), 60.0, "all apps have stopped here"
@@ -69,6 +71,21 @@ def test_the_draining_node_knows_when_its_last_app_serves_again() -> None:
     assert last is not None
     group.run_until(lambda: sequencer.get_moving_service(first.clock.now()) is None, 10.0, "its turn ends")
     assert group.count_serving(last)
+
+
+def test_successors_that_wait_for_their_turn_do_not_keep_others_from_their_node() -> None:
+    group, first = start_apps_on_one_node(40.0, nodes=2)
+    second = group.hosts[1]
+    # Each master counts only its own starts, so the same one must schedule all apps.
+    agents = tuple(kind for kind in first.contribution.agents if kind is not AgentKind.DISPATCHER)
+    first.contribute(replace(first.contribution, agents=agents))
+    group.run(30.0)
+    assert all(group.get_master(service) is second for service in group.services)
+    second.post(StandbysChanged({}, tuple(group.services)))
+    first.contribute(replace(first.contribution, draining=True))
+    group.run(10.0)
+    assert all(map(first.is_serving, group.services))
+    assert all(map(second.core.services.executor.get_replica, group.services))
 
 
 def test_an_app_that_starts_slowly_delays_the_next_one_only_for_its_turn() -> None:
