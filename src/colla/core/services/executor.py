@@ -948,7 +948,7 @@ class Executor:
         local = self._lifecycle.table.get(service)
         return self._orders.floors.durable_ballot(service).node if local is not None else NO_BALLOT.node
 
-    # The interface for volumes (`colla.core.volumes.controller.LocalPrograms`).
+    # The interface for volumes (`colla.core.volumes.programs.LocalPrograms`).
 
     def program_phase(self, service: ServiceId) -> ProgramPhase:
         """Return whether the local replica of a stateful service is preparing, waiting, running or stopping.

@@ -9,6 +9,7 @@ See docs/explanation/primary-election.md.
 - `voter`: the local volume replica, its promises, and replication from the primary.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.
+- `programs`: the interface through which a volume starts and stops its service's program.
 - `moves`: when a planned move may stop its program.
 - `mode_switch`: the switch from `available` to `consistent` mode.
 - `event_log`: the lines that explain a failover in the node's log.

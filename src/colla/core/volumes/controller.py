@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf
-from typing import Protocol, assert_never
+from typing import assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -83,6 +83,7 @@ from colla.core.volumes.messages import (
 )
 from colla.core.volumes.moves import MoveSequencer
 from colla.core.volumes.primary import PrimaryState
+from colla.core.volumes.programs import LocalPrograms
 from colla.core.volumes.requests import HandOverVolumes, StartFromLocalCopy, SuspendProgram
 from colla.core.volumes.roles import (
     Candidate,
@@ -141,23 +142,6 @@ class VolumeCheckDue(Timer, frozen=True):
 
     service: ServiceId
     serial: int
-
-
-class LocalPrograms(Protocol):
-    """The interface through which volume replication controls the services' programs on this node.
-
-    It lets the volume code stop a program that may no longer write, launch one once this node is the primary,
-    and prepare a standby by checking for the keys of secrets and downloading the program's files.
-    """
-
-    def program_phase(self, service: ServiceId) -> ProgramPhase: ...
-    def stop_program(self, service: ServiceId, why: str, now: Instant, drain_s: float = 0.0) -> None: ...
-    def is_moving_to(self, service: ServiceId, node: NodeId, now: Instant) -> bool: ...
-    def lacks_keys(self, service: ServiceId) -> bool: ...
-    def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None: ...
-    def update_primary_wait(
-        self, service: ServiceId, blocker: VolumeBlocker | None, now: Instant
-    ) -> None: ...
 
 
 class VolumeController:
