@@ -1310,11 +1310,7 @@ class VolumeSubsystem:
         # A primary that is short of space would pass the service back.
         if primary is None or context.is_stable(primary) or controller.voter.contents.space != "ample":
             return False
-        for node in filter(context.presence.is_present, configuration.voter_set.voters):
-            candidate = placement.describe_candidate(context, service, node)
-            if candidate is not None and candidate.stable and candidate.willing and candidate.can_run:
-                return node == context.me
-        return False
+        return placement.find_stable_successor(context, service, configuration.voter_set.voters) == context.me
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""

@@ -165,6 +165,15 @@ def may_receive_move(context: Context, node: NodeId, size_bytes: int, now_s: flo
     return context.presence.is_present(node) and now_s - entry.since_s >= config.move_after_s * 4.0**outages
 
 
+def find_stable_successor(context: Context, service: Service, voters: Sequence[NodeId]) -> NodeId | None:
+    """Return the first of `voters` that is online, stable and able to run the service, or None."""
+    for node in filter(context.presence.is_present, voters):
+        candidate = describe_candidate(context, service, node)
+        if candidate is not None and candidate.stable and candidate.willing and candidate.can_run:
+            return node
+    return None
+
+
 def describe_move(context: Context, node: NodeId, size_bytes: int) -> str:
     """Return the announcement that this node begins to copy a volume of `size_bytes` to `node`."""
     usual_rate = context.config.volumes.quick_copy_bytes / 60
