@@ -8,7 +8,8 @@ ends the stream first. The link layer handles authorization: only members' nodes
 A fetch proceeds in stages: the manifest, the manifests of any parts, then the data chunks. As in BitTorrent,
 several holders are used at once, each with pipelined requests. A holder that fails, stalls or sends wrong
 data is dropped, and its chunks are requested from the others. An idle holder is asked for chunks that another
-has been slow to deliver (request hedging).
+has been slow to deliver (request hedging). A holder whose stream is lost is asked once more, because two
+nodes that have just reconnected may still replace their link.
 
 Invariants:
 - Every length is checked before memory is allocated, and every chunk is verified.
@@ -357,7 +358,15 @@ class _Fetch:
 
     async def _run_holder(self, holder: _Holder) -> None:
         try:
-            await self._request_chunks(holder)
+            stream = await self._open(holder)
+            try:
+                await self._request_chunks(holder, stream)
+            except LinkError:
+                if self._finished:
+                    raise
+                self._forget_requests(holder)
+                await self._notify()
+                await self._request_chunks(holder, await self._open(holder))
         except _HolderDroppedError as dropped:
             holder.failure = str(dropped)
             holder.sent_wrong_data = dropped.sent_wrong_data
@@ -369,15 +378,21 @@ class _Fetch:
             self._error = error
         finally:
             holder.live = False
-            for wanted in self._wanted.values():
-                wanted.requested_at_s.pop(holder.node, None)
+            self._forget_requests(holder)
         await self._notify()
 
-    async def _request_chunks(self, holder: _Holder) -> None:
+    def _forget_requests(self, holder: _Holder) -> None:
+        for wanted in self._wanted.values():
+            wanted.requested_at_s.pop(holder.node, None)
+
+    async def _open(self, holder: _Holder) -> LinkStream:
         holder.awaiting_response = True
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             stream = await self._open_stream(holder.node)
         holder.awaiting_response = False
+        return stream
+
+    async def _request_chunks(self, holder: _Holder, stream: LinkStream) -> None:
         try:
             reader = FrameReader(stream, STALL_TIMEOUT_S, READ_BYTES)
             outstanding: deque[Chunk] = deque()

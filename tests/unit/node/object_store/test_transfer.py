@@ -6,6 +6,7 @@ The serving side disconnects peers that violate the protocol.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -165,6 +166,25 @@ async def test_holder_that_fails_midway_is_replaced(
     first, second = fetched.holders
     assert (first.node, bool(first.failure), first.sent_wrong_data) == (A, True, False)
     assert second.size + first.size == here.total_bytes()
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+async def test_only_holder_is_asked_once_more_after_its_link_is_lost(
+    stores: Any, net: Any, here: Any, site: Path, losses: int
+) -> None:
+    net.stores[A] = await stores.open("a")
+    stored = await net.stores[A].put(site)
+
+    async def lose_link(data: bytes) -> bytes:
+        if len(net.opened) <= losses:
+            raise LinkError("a newer link took its place")
+        return data
+
+    net.faults[A] = lose_link
+    with contextlib.suppress(FetchFailedError):
+        await fetch_object(stored.object, [A], net.open_stream, here)
+    assert net.opened == [A, A]
+    assert here.has(stored.object) == (losses == 1)
 
 
 @pytest.mark.extended
