@@ -461,7 +461,8 @@ class ScenarioRun:
             (clients.disk_lost or context.departed or has_excluded)
             and clients.try_settle(OPERATOR_DELAY_S) is None
             and clients.may_need_operator
-            and not clients.get_open_hosts()
+            # An excluded node that still serves will stop as soon as it reconnects and learns of that.
+            and all(host in clients.disk_count.list_excluded_hosts() for host in clients.get_open_hosts())
         ):
             excluded = clients.disk_count.list_excluded_hosts()
             owner = context.owners[name]
