@@ -691,3 +691,22 @@ def test_the_key_of_a_retired_node_makes_no_recovery_file(how: str, trick: str) 
     assert anna.core.membership.join_token_status(old.node, get_key(file)).token_facts == [kept]
     assert list_valid_files(anna) == [get_key(file)]
     assert group.has_joined(use_file(group, file, new))
+
+
+def test_the_key_of_a_node_that_left_without_a_recovery_file_makes_none() -> None:
+    """An empty list of kept files needs the same protection against a later list as any other."""
+    group, anna, old, _ = start_with_eve()
+    new = group.join_own_host(old)
+    group.run(2.0)
+    change(group, old, LeaveGroup())
+    token = SecretKey(old.node)
+    offer = JoinTokenBody(token.public, group.get_owner(new).id, 1e12, True, recovery=True)
+    forged = backdate(group, old, offer)
+    seen = (LogPosition(log_name(forged.log), 1000),)
+    removal = NodeRemovalBody(old.node, "", 0.0, seen, (), (), True, (forged.digest,))
+    records = [forged, backdate(group, old, removal)]
+    anna.core.record_set.receive([record.signed for record in records])
+    group.run(5.0)
+    stored = [fact.record.digest for fact in anna.core.membership.roster.facts]
+    assert all(record.digest in stored for record in records)
+    assert not list_valid_files(anna)
