@@ -56,6 +56,8 @@ from colla.core.contract.events import (
     ObjectForgotten,
     ObjectStored,
     PeerFound,
+    ReplicaExited,
+    ReplicaStopped,
     RequestReceived,
     StopRequested,
 )
@@ -619,7 +621,7 @@ class SimHost:
                         effect, known.specification.release_command, self.submit
                     )
             case StopReplica():
-                self.environment.stop(effect, partial(self.volumes.post_after_final_capture, process.post))
+                self._stop_replica(process, effect)
             case SurveyReplicas():
                 self.environment.survey(effect, process.post)
             case DeliverAlert() | SurveyServices():
@@ -631,6 +633,21 @@ class SimHost:
                 process.post(ObjectForgotten(request, object_id))
             case _:
                 raise TypeError(f"no handler for {effect!r}")
+
+    def _stop_replica(self, process: SimProcess, effect: StopReplica) -> None:
+        """Stop a replica, and report its exit before the outcome, as a real node does.
+
+        Both events wait until the program's last writes are logged.
+        """
+        running = self.environment.replicas.get(effect.replica)
+        was_launched = running is not None and running.launched
+
+        def report(outcome: CoreEvent) -> None:
+            if was_launched and isinstance(outcome, ReplicaStopped):
+                self.post(ReplicaExited(effect.replica, "it was stopped"))
+            process.post(outcome)
+
+        self.environment.stop(effect, partial(self.volumes.post_after_final_capture, report))
 
     def _dial(self, process: SimProcess, request: int, node: NodeId, addresses: tuple[str, ...]) -> None:
         def done(up: bool) -> None:

@@ -12,6 +12,7 @@ from colla.core.services.discovery import LocateService
 from colla.core.services.messages import Offer
 from colla.model.contribution import AgentKind
 from sim.disk import DiskSpeed
+from sim.environment import ReplicaBehavior
 from sim.host import HostObserver
 
 ONE_SEED = pytest.mark.parametrize("seed", [0])
@@ -86,6 +87,23 @@ def test_a_crash_while_stopping(new_scenario, number):
     group.restart(crash.host)
     scenario.settle(75.0)
     assert not group.count_serving(web)
+
+
+@pytest.mark.standard
+@ONE_SEED
+def test_a_program_that_is_still_stopping_when_the_core_restarts_is_replaced(new_scenario):
+    """The new core adopts the program, and must learn of its end long before the next survey."""
+    scenario = new_scenario(1, replicas=1)
+    group = scenario.group
+    host = group[0]
+    host.environment.behavior = ReplicaBehavior(stop_s=3.0)
+    (first,) = host.environment.replicas
+    # The former core gave this order, so the new one ignores its outcome.
+    host._stop_replica(host.process, StopReplica(0, first, 5.0))
+    host.process.restart("the disk has space again", backoff=False)
+    group.run_until(lambda: first not in host.environment.replicas, 10.0, "the program has stopped")
+    web = scenario.services["web"]
+    group.run_until(lambda: group.count_serving(web) == 1, 15.0, "another program serves")
 
 
 class CrashAfterLaunch(HostObserver):

@@ -25,6 +25,7 @@ from colla.core.contract.events import (
     CoreEvent,
     EnvironmentsChanged,
     LaunchFailed,
+    ReplicaExited,
     ReplicaReady,
     ReplicasSurveyed,
     ReplicaStopped,
@@ -255,6 +256,10 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
         environment="static",
     )
     replicas = create_replica_manager(tmp_path / "run", store, told.append)
+
+    def list_exited() -> list[ReplicaId]:
+        return [event.replica for event in told if isinstance(event, ReplicaExited)]
+
     on_call: list[str] = []
     resting = asyncio.create_task(replicas.stop_idle_environments(on_call.__contains__))
     try:
@@ -270,6 +275,8 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
             await eventually(lambda replica=replica: ReplicaReady(replica) in told)
             assert len((await replicas.survey(SurveyReplicas(3))).replicas) == 1
             await replicas.stop(StopReplica(4, replica, 0.0))
+            # A core that has restarted since it ordered the stop learns of the end only in this way.
+            await eventually(lambda replica=replica: replica in list_exited())
         await eventually(lambda: not find_by_argument(str(replicas.runtime_directory("static"))), "it rests")
         asleep = replicas.get_environment_info("static")
         on_call.append("static")

@@ -312,7 +312,10 @@ class ScratchEvicted(CoreEvent, frozen=True):
 
 
 class ReplicaExited(CoreEvent, frozen=True):
-    """The replica exited without being asked to stop."""
+    """The replica's program has ended, by itself or because of a `StopReplica`.
+
+    A core that has restarted since it ordered the stop learns of the end from this event.
+    """
 
     replica: ReplicaId
     why: str
