@@ -37,6 +37,8 @@ from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from demo import wiki
 
 PROGRAM = Path(wiki.__file__).read_bytes()
+NOBODY = "-\n"
+"""The answer to the question of who takes over, which a member's last computer asks before it leaves."""
 SECRET = "the password of the wiki"
 pytestmark = [
     pytest.mark.cluster,
@@ -455,8 +457,8 @@ async def test_a_friend_who_leaves_sees_the_backups_of_an_offline_member(cluster
     attic, desk, _ = await back_up_at_bens(cluster)
     await desk.stop()
     for command in ("group leave", "group leave --force", "uninstall --force"):
-        assert "The backups of anna" in await type_into(attic, command, "y\n", code=1)
-    assert "colla backup restore --from" in await type_into(attic, "group leave", "leave\n")
+        assert "The backups of anna" in await type_into(attic, command, f"{NOBODY}y\n", code=1)
+    assert "colla backup restore --from" in await type_into(attic, "group leave", f"{NOBODY}leave\n")
     assert "no longer in a group" in (await attic.run_colla("status", code=NOT_FOUND)).text
 
     (repository,) = attic.home.glob("left/*/*/*/repository")
@@ -550,8 +552,8 @@ async def test_removing_a_dead_computer_with_the_only_copy_says_so(cluster: Back
     desk = await cluster.join("desk", attic, everything(("process",)), "anna")
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk, "--runs-on mine")
-    for node, command in ((attic, "node rm desk --retire"), (desk, "group leave")):
-        assert "All data of wiki" in await type_into(node, command, "y\n", code=1)
+    assert "All data of wiki" in await type_into(attic, "node rm desk --retire", "y\n", code=1)
+    assert "All data of wiki" in await type_into(desk, "group leave", f"{NOBODY}y\n", code=1)
     desk.cut_power()
     await eventually(lambda: sees_nodes(attic, 1))
     assert "All data of wiki" in await type_into(attic, "node rm desk --retire", "y\n", code=1)
