@@ -26,7 +26,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, pid: int) -> ProcessIdentity | None:
-        """Return the identity of the process with this pid, or None if there is none or it is a zombie.
+        """Return the identity of the process with this pid, or None if there is none or it has exited.
 
         Raises:
             OSError: The process could not be examined, for example for lack of file descriptors.
@@ -70,13 +70,26 @@ def read_boot_id() -> str:
         return str(int(psutil.boot_time()))
 
 
+def _has_exited(fields: list[bytes]) -> bool:
+    """Return whether all threads have exited, given the fields of /proc/PID/stat after the command's name.
+
+    The state is that of the main thread. It is a zombie also while another thread waits for a hung disk or
+    file system, but such a process still holds its files, and its pidfd reports no exit.
+
+    Source: proc_pid_stat(5), the fields `state` and `num_threads`.
+    """
+    state = fields[0]
+    thread_count = int(fields[17])
+    return state == b"X" or (state == b"Z" and thread_count <= 1)
+
+
 def _read_start_time(pid: int) -> str | None:
     if IS_LINUX:
         try:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             return None
-        return None if not fields or fields[0] in (b"Z", b"X") else fields[19].decode()
+        return fields[19].decode() if fields and not _has_exited(fields) else None
     import psutil
 
     try:

@@ -12,7 +12,9 @@ import tempfile
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
+from support.waiting import eventually
 
 from colla.environments import cgroups, sandbox
 from colla.environments import sandbox as seccomp
@@ -399,6 +401,25 @@ async def test_process_identity_is_valid_until_exit():
     assert not identity.is_alive() and ProcessIdentity.of(child.pid) is None
     child.wait()
     await wait_for_process_exit(identity)
+
+
+async def test_a_process_is_alive_until_its_last_thread_has_exited():
+    """After SIGKILL, a thread that waits for a hung file system outlives the main thread in the same way."""
+    program = (
+        "import ctypes, threading, time\n"
+        "threading.Thread(target=time.sleep, args=(600,)).start()\n"
+        "ctypes.CDLL(None).pthread_exit(0)\n"
+    )
+    with subprocess.Popen([sys.executable, "-c", program]) as child:
+        try:
+            await eventually(lambda: psutil.Process(child.pid).status() == psutil.STATUS_ZOMBIE)
+            identity = ProcessIdentity.of(child.pid)
+            assert identity is not None
+            kill(identity)
+            await wait_for_process_exit(identity)
+            assert not identity.is_alive()
+        finally:
+            child.kill()
 
 
 # --- health ----------------------------------------------------------------------------------------------
