@@ -73,6 +73,7 @@ KINDS = (
     "process/python/*/complete",
     "process/python/*/env/*",
     "process/replicas/*/hosts",
+    "process/replicas/*/scratch-excess",
 )
 """Every kind of file in `run`, where `*` also matches a slash. test_damaged_files.py has the other files."""
 PROGRAMS_OWN_FILES = "*/scratch/tmp/*"
