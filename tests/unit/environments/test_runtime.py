@@ -404,7 +404,7 @@ async def test_process_identity_is_valid_until_exit():
 
 
 async def test_a_process_is_alive_until_its_last_thread_has_exited():
-    """After SIGKILL, a thread that waits for a hung file system outlives the main thread in the same way."""
+    """Only the main thread exits here, as after a SIGKILL while another waits for a hung file system."""
     program = (
         "import ctypes, threading, time\n"
         "threading.Thread(target=time.sleep, args=(600,)).start()\n"
