@@ -534,7 +534,10 @@ async def test_client_that_expects_100_continue_gets_it_once(group: Group) -> No
     await client.abort()
 
 
-async def test_spool_is_not_deleted_on_the_event_loop(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spool_is_closed_once_and_not_on_the_event_loop(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When two threads close one file at the same time, Python may raise `ValueError` in one of them."""
     threads = []
 
     class RecordingFile(io.BytesIO):
@@ -543,8 +546,12 @@ async def test_spool_is_not_deleted_on_the_event_loop(group: Group, monkeypatch:
             super().close()
 
     monkeypatch.setattr(request_bodies.tempfile, "TemporaryFile", lambda dir: RecordingFile())
-    await (await group[0].send(put(len(FILM)), FILM[:500_000])).abort()
-    await eventually(lambda: threads)
+    program, a, _ = group
+    client = await program.send(put(len(FILM)), FILM[:500_000])
+    (spool,) = a.volume_replica.spools
+    await client.abort()
+    await spool.evict()
+    assert len(threads) == 1
     assert threading.current_thread() not in threads
 
 

@@ -619,6 +619,7 @@ class SpooledUpload(StreamedUpload):
         super().__init__(request, ingest, transfer, connect, is_anonymous)
         self._unwritten = bytearray()
         self._delivery: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
         self._spool = Spool(client, self._evict, is_anonymous=is_anonymous)
         self._is_evicted = False
         self._has_head = asyncio.Event()
@@ -775,7 +776,8 @@ class SpooledUpload(StreamedUpload):
             self._is_evicted = True
             self._own_response += _evicted_error().response
         await self.abort()
-        await asyncio.to_thread(self._close_file)  # The caller needs the disk space at once.
+        assert self._closing is not None
+        await asyncio.wait([self._closing])  # The caller needs the disk space at once.
 
     async def _claim_space(self) -> None:
         """Claim space for the complete body until the program responds, or raise a 507.
@@ -874,8 +876,10 @@ class SpooledUpload(StreamedUpload):
     def _close_spool(self) -> None:
         self._spool.size_bytes = 0
         self._forget_unused_spool()
-        # Freeing a file of several gigabytes can take seconds.
-        spawn(asyncio.to_thread(self._close_file))
+        # Freeing a file of several gigabytes can take seconds. Only one thread may do it, because a second
+        # `close` at the same time may raise an error, or return before the space is free.
+        if self._closing is None:
+            self._closing = spawn(asyncio.to_thread(self._close_file))
 
     def _close_file(self) -> None:
         with contextlib.suppress(OSError):  # Only unwanted buffered bytes can fail to be written.
