@@ -129,8 +129,10 @@ async def test_broken_check_of_an_image_names_the_option_that_replaces_it(
     config = {"Env": ["PATH=/bin"], "Cmd": SITE, "Healthcheck": {"Test": [kind, "curl"]}}
     image = oci.image([], {"www/index.html": b"up"}, config=config)
     replica, place = await bench.launch(bench.spec_of(image))
-    await eventually(lambda: "curl" in read_report(place.path).problem)
-    assert "--healthcheck PATH" in read_report(place.path).problem
+    await eventually(lambda: "exited with code" in read_report(place.path).problem)
+    problem = read_report(place.path).problem
+    assert "curl" in problem
+    assert "--healthcheck PATH" in problem
     await replica.stop("SIGTERM", 0.2)
     _, place = await bench.start_until_ready(bench.spec_of(image, healthcheck=HealthCheck(path="/")))
     assert await http_get(place) == (200, "up")

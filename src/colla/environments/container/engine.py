@@ -561,6 +561,8 @@ SIGNAL_EXIT_CODES: Final = range(129, 128 + 65)
 """The exit codes with which engines and shells report death by a signal."""
 DOCKER_EXEC_FAILED: Final = b"OCI runtime exec failed"
 """How Docker begins the output of a command that it could not start."""
+_PODMAN_ATTACH_RESET = re.compile(rb"Error: read unixpacket \S+/attach: read: connection reset by peer")
+"""What Podman 4.3 often prints after the reason why it could not start a command."""
 _MISSING = re.compile(r"executable file not found|no such file or directory", re.IGNORECASE)
 
 
@@ -744,7 +746,7 @@ async def run_health_command(
         async for piece in running:
             if isinstance(piece, int):
                 code = piece
-            else:
+            elif not _PODMAN_ATTACH_RESET.match(piece):
                 reported = (reported + piece)[-CHECK_OUTPUT_BYTES_MAX:]
     last = reported.decode(errors="replace").strip().rpartition("\n")[2]
     if code == KILLED and time.monotonic() - began_s >= check.timeout_s:
