@@ -10,7 +10,7 @@ import re
 import shlex
 import shutil
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -237,6 +237,14 @@ async def restore(group: UpgradingGroup, snapshot: SnapshotInfo, *, from_primary
         assert ("was deployed by anna" in " ".join(shown.split())) == is_unrunnable
 
 
+async def delete_undo_snapshots(node: RealNode, app: str, original: Sequence[SnapshotInfo]) -> None:
+    """Delete the snapshots that restores have added, because a node keeps only 24 automatic ones."""
+    original_ids = {snapshot.id for snapshot in original}
+    for snapshot in (await node.ask(lambda client: client.list_snapshots(app))).snapshots:
+        if snapshot.reason == "restore" and snapshot.id not in original_ids:
+            await node.run_colla("snapshot", "rm", f"{app}@{snapshot.id}", "--yes")
+
+
 async def restore_snapshots(group: UpgradingGroup, app: str, states: dict[str, SavedState]) -> None:
     """Restore all snapshots of an app, and the named ones both from the primary and from a standby."""
     node = group.cluster.nodes[0]
@@ -249,6 +257,7 @@ async def restore_snapshots(group: UpgradingGroup, app: str, states: dict[str, S
             states[f"{app}@{snapshot.name}"].check(await group.read_notes(node, app))
         elif earlier := list_earlier_writes(group, snapshot):
             assert not earlier - await group.read_notes(node, app), f"{snapshot} lacks acknowledged writes"
+        await delete_undo_snapshots(node, app, snapshots)
     if app == "wiki":
         assert (await group.call(node, "GET", "services/wiki/next-settings"))["priority"] == 0
     for snapshot in reversed(named):
