@@ -425,7 +425,11 @@ class _ReferenceResolver:
 
     def _settled_before(self, digest: Digest, body: AdmissionBody) -> list[Digest]:
         counting = self._get_settling_facts(body)
-        return counting[: counting.index(digest)] if digest in counting else counting
+        for position, other in enumerate(counting):
+            names_node = _get_named_node(self.facts[other]) == body.claim.node
+            if other == digest or (self.status[other] and names_node):
+                return counting[:position]
+        return counting
 
     def _get_settling_facts(self, admitted: AdmissionBody) -> list[Digest]:
         claim = admitted.claim

@@ -23,9 +23,11 @@ pytestmark = pytest.mark.extended
 WORLDS = 5
 OWN_REMOVAL_SEEDS = (792, 2212, 4428)
 """In these, a node's removal of itself decides a cycle."""
+REUSED_TOKEN_SEED = 745561179
+"""In this one, the second use of a join token depends on an action of its first holder."""
 
 
-@pytest.mark.parametrize("seed", (*range(2000, 2014), *OWN_REMOVAL_SEEDS))
+@pytest.mark.parametrize("seed", (*range(2000, 2014), *OWN_REMOVAL_SEEDS, REUSED_TOKEN_SEED))
 def test_membership_invariants_hold(seed: int) -> None:
     assert run_membership_case(MembershipCase(seed)).problems == ()
 

@@ -679,8 +679,8 @@ class MembershipResolver:
         number of those that were confirmed before it.
 
         Args:
-            before: The index of the record that is being evaluated. If that record itself confirms a node, it
-                and all later ones are left out. Otherwise this has no effect.
+            before: The index of the admission that is being evaluated. The result may then lack the nodes
+                that were confirmed after its own.
         Raises:
             _UndecidedError: If the validity of one of the confirming records is not known yet.
         """
@@ -693,7 +693,11 @@ class MembershipResolver:
             if self.verdicts[index]:
                 ranks.setdefault(_confirmed_node(self.facts[index]), len(ranks))
             join_token.ranked += 1
-        rest = list(takewhile(lambda index: index != before, confirmations[join_token.ranked :]))
+        rest = (
+            confirmations[join_token.ranked :]
+            if before is None
+            else self._list_earlier_confirmations(join_token, before)
+        )
         self._require_decided(index for index in rest if self.verdicts[index] is None)
         if rest:
             # A tentative evaluation skips undecided records, so its result must not be kept.
@@ -702,6 +706,21 @@ class MembershipResolver:
                 if self.verdicts[index]:
                     ranks.setdefault(_confirmed_node(self.facts[index]), len(ranks))
         return ranks
+
+    def _list_earlier_confirmations(self, join_token: JoinTokenFacts, admission: int) -> list[int]:
+        """Return the token's confirmations that are not ranked yet, up to that of the admission's node.
+
+        Later ones cannot take the token from that node, and they may depend on what the node has done.
+        """
+        node = _admitted_node(self.facts[admission])
+        if node in join_token.ranks:
+            return []
+
+        def is_earlier(index: int) -> bool:
+            confirms_node = self.verdicts[index] and _confirmed_node(self.facts[index]) == node
+            return index != admission and not confirms_node
+
+        return list(takewhile(is_earlier, join_token.confirmations[join_token.ranked :]))
 
     def is_revoked(self, join_token: JoinTokenId) -> bool:
         """Return whether a valid record revokes the invite with this (creating node, public key)."""
@@ -1115,10 +1134,8 @@ class MembershipResolver:
         if not isinstance(body, AdmissionBody):
             return []
         claim = body.claim
-        relevant = self.join_tokens[claim.author, claim.join_token].confirmations
-        if index in relevant:
-            relevant = relevant[: relevant.index(index)]
-        undecided = [confirmation for confirmation in relevant if self.verdicts[confirmation] is None]
+        earlier = self._list_earlier_confirmations(self.join_tokens[claim.author, claim.join_token], index)
+        undecided = [confirmation for confirmation in earlier if self.verdicts[confirmation] is None]
         return [
             confirmation
             for confirmation in undecided

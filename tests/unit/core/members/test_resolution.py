@@ -597,6 +597,26 @@ def test_dependency_cycle_does_not_admit_two_nodes_with_one_token() -> None:
     most_senior_admission_has_an_undecided_rival.require(run, [0])
 
 
+def test_later_use_of_a_join_token_is_no_rival_of_a_confirmed_holder() -> None:
+    """Regression (seed 745561179): the first admission waited for the second, which needed the first."""
+    group = SyncedGroup(ADMINISTRATOR)
+    ada, ben = group.people
+    join_token = group.create_join_token(ada, ADMINISTRATOR, uses=2)
+    group.synchronize()
+    first = group.redeem(join_token, ben)
+    group.synchronize()
+    group.change_role(ada, ada, MEMBER)
+    group.synchronize()
+    group.change_role(first, ada, ADMINISTRATOR)
+    group.synchronize()
+
+    group.redeem(join_token, ada)
+    group.synchronize()
+
+    assert group.roles() == {"m0": "a", "m1": "a", "m2": "a", "m3": "a"}
+    assert group.redeem(join_token, ada) is None
+
+
 def test_loser_of_join_token_race_cannot_stay_by_removing_inviter() -> None:
     """Regression: the loser's admission and its removal of the inviter formed a cycle.
 
