@@ -44,8 +44,8 @@ STOP_TIMEOUT_S = 1.0
 LOG_LINES_MAX = 3
 HEADER_BYTES_MAX = 32 << 10
 """The limit on a request's decompressed headers. With HTTP/2, one byte repeats a stored header of 4 kB."""
-GARBAGE_PERCENT_MAX = 50
-"""By default, Go lets a heap grow to twice what its open requests need."""
+GARBAGE_PERCENT_MAX = 25
+"""By default, Go lets a heap grow to twice what its open requests need. Less garbage costs processor time."""
 SAMPLING_INTERVAL = 16
 """Caddy reports one request in this many. The node sees no other trace of one that is canceled early."""
 SAMPLE_BYTES_MAX = 1 << 20
