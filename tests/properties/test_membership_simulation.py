@@ -25,9 +25,13 @@ OWN_REMOVAL_SEEDS = (792, 2212, 4428)
 """In these, a node's removal of itself decides a cycle."""
 REUSED_TOKEN_SEED = 745561179
 """In this one, the second use of a join token depends on an action of its first holder."""
+REOPENED_CYCLE_SEED = 419821282
+"""In this one, an administrator demotes the inviter of a node whose admission lost in a cycle."""
 
 
-@pytest.mark.parametrize("seed", (*range(2000, 2014), *OWN_REMOVAL_SEEDS, REUSED_TOKEN_SEED))
+@pytest.mark.parametrize(
+    "seed", (*range(2000, 2014), *OWN_REMOVAL_SEEDS, REUSED_TOKEN_SEED, REOPENED_CYCLE_SEED)
+)
 def test_membership_invariants_hold(seed: int) -> None:
     assert run_membership_case(MembershipCase(seed)).problems == ()
 

@@ -26,6 +26,7 @@ from colla.core.members.facts import (
     REASON_CHARS_MAX,
     AdmissionBody,
     CausalHeads,
+    JoinClaim,
     JoinTokenKey,
     LogPosition,
     LogPositions,
@@ -696,8 +697,15 @@ class MembershipAdmin:
             )
         if status.offer.inviter != self._own_member().id:
             self._require_admin("revoke other members' invites")
+        contested = [
+            fact
+            for claim, fact in self._list_contested_admissions()
+            if (claim.author, claim.join_token) == (author, join_token)
+        ]
+        # The valid admissions come first, so that contested ones never take their place in a full list.
+        preserved = _sort_digests(status.admissions) + _sort_digests(contested)
         return TokenRevocationBody(
-            author, join_token, _admission_digests(status)[:PRESERVED_ADMISSIONS_MAX], self._causal_heads()
+            author, join_token, preserved[:PRESERVED_ADMISSIONS_MAX], self._causal_heads()
         )
 
     def rename_member(self, member: MemberId, name: str) -> RenameBody:
@@ -858,8 +866,16 @@ class MembershipAdmin:
             if author in nodes or fact.author in nodes
         ]
 
+    def _list_contested_admissions(self) -> list[tuple[JoinClaim, MembershipFact]]:
+        """Return (claim, admission) for each of `Roster.contested_admissions`."""
+        return [
+            (fact.body.claim, fact)
+            for fact in self._membership.roster.contested_admissions
+            if isinstance(fact.body, AdmissionBody)
+        ]
+
     def _admissions_to_preserve(self, nodes: Sequence[NodeId]) -> PreservedAdmissions:
-        """Return the digests of the known admissions that `nodes` wrote, or that used their join tokens."""
+        """Return the digests of the valid or contested admissions that `nodes` wrote or invited to."""
         admissions = [
             (fact.body.claim, fact.record.digest)
             for fact in self._list_admissions(nodes)
@@ -869,11 +885,19 @@ class MembershipAdmin:
             # Copies of one admission must not fill the list, because a full list lets backdated ones count.
             admissions = list(dict(admissions).items())
         preserved = sorted(digest for _, digest in admissions)
+        contested = _sort_digests(
+            fact
+            for claim, fact in self._list_contested_admissions()
+            if claim.author in nodes or fact.author in nodes
+        )
+        if len(preserved) + len(contested) < PRESERVED_ADMISSIONS_MAX:
+            # Contested admissions must not fill the list either.
+            preserved += contested
         return tuple(preserved[:PRESERVED_ADMISSIONS_MAX])
 
 
-def _admission_digests(status: JoinTokenStatus) -> tuple[bytes, ...]:
-    return tuple(sorted(fact.record.digest for fact in status.admissions))
+def _sort_digests(facts: Iterable[MembershipFact]) -> tuple[bytes, ...]:
+    return tuple(sorted(fact.record.digest for fact in facts))
 
 
 def _check_reason(reason: str) -> None:

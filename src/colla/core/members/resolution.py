@@ -114,6 +114,9 @@ def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
     roster = Roster(bootstrap, facts=ordered, roles=resolver.roles, heads=resolver.causal_graph.heads())
     roster.decision_order = resolver.decision_order
     roster.admin_actions = tuple(fact for fact in ordered if fact.is_admin_action)
+    roster.contested_admissions = tuple(
+        ordered[index] for index in resolver.contested_admissions if not resolver.verdicts[index]
+    )
     roster.valid_actions = tuple(ordered[index].record.digest for index in iter_indexes(resolver.roles.valid))
     _collect_cutoffs(roster, resolver)
     _collect_members_and_nodes(roster, resolver)
@@ -159,6 +162,12 @@ class Roster:
     admin_actions: tuple[MembershipFact, ...] = ()
     """All stored administrative actions, valid or not."""
     valid_actions: tuple[bytes, ...] = ()
+    contested_admissions: tuple[MembershipFact, ...] = ()
+    """The invalid admissions that were part of a cycle which seniority decided.
+
+    A new action must spare them. It would otherwise join that cycle together with its whole causal past, and
+    the cycle could get another winner.
+    """
     member_cutoffs: dict[MemberId, list[SeenPositions]] = field(default_factory=dict)
     node_cutoffs: dict[NodeId, list[SeenPositions]] = field(default_factory=dict)
     """For each removal of a member or node: log name -> the last record number that stays valid."""
@@ -605,6 +614,8 @@ class MembershipResolver:
         """For each admission for another member: the index of its confirmation, or None for a recovery."""
         self.unconfirmed: dict[int, None] = {}
         """The admissions that lacked only a confirmation when they were last evaluated."""
+        self.contested_admissions: dict[int, None] = {}
+        """The admissions, valid or not, that were part of a cycle which seniority decided."""
         self._revoked: dict[JoinTokenId, list[int]] = {}
         self.seen_positions: dict[int, SeenPositions] = {}
         """For each removal or role change: log name -> the highest record number that its author had seen."""
@@ -1113,6 +1124,9 @@ class MembershipResolver:
             for index in cycle:
                 self._decide(index, False)
             return
+        for index in cycle:
+            if isinstance(self.facts[index].body, AdmissionBody):
+                self.contested_admissions[index] = None
         # The author's log decides who holds a token, so its confirmations precede the admissions that depend
         # on them.
         settled = [index for index in would_be_valid if not self._competing_confirmations(index)]

@@ -617,6 +617,43 @@ def test_later_use_of_a_join_token_is_no_rival_of_a_confirmed_holder() -> None:
     assert group.redeem(join_token, ada) is None
 
 
+@pytest.mark.parametrize("action", ("demotion", "removal", "revocation"))
+def test_later_action_does_not_reopen_a_cycle_that_its_author_knew(action: str) -> None:
+    """Regression (seed 419821282): the action invalidated a void admission, and so joined its cycle.
+
+    The cycle then also contained the action's causal past, in which the removed founder had the last word.
+    """
+    group = SyncedGroup(ADMINISTRATOR, MEMBER)
+    ada, ben, cleo = group.people
+    join_token = group.create_join_token(ada, ADMINISTRATOR, uses=3)
+    token_key = _join_token_key(join_token)
+    group.synchronize()
+    first = group.redeem(join_token, ben)
+    second = group.redeem(join_token, cleo)
+    assert first is not None and second is not None
+    # Each newcomer's action would void the other's admission, and the first one wins.
+    removal = first.core.shared.membership_admin.remove_node(ada.id, "", group.world.now)
+    group.write(first, removal)
+    revocation = second.core.shared.membership_admin.revoke_join_token(ada.id, token_key)
+    group.write(second, revocation)
+    group.change_role(ada, ben, MEMBER)
+    group.synchronize(ben, cleo, first, second)
+    group.synchronize()
+    assert (ada.is_member, first.is_member, second.is_member) == (False, True, False)
+
+    if action == "revocation":
+        record = group.write(ben, ben.core.shared.membership_admin.revoke_join_token(ada.id, token_key))
+    elif action == "demotion":
+        record = group.write(ben, ben.core.shared.membership_admin.change_role(ada.member.public, GUEST))
+    else:
+        body = ben.core.shared.membership_admin.remove_member(ada.member.public, "", group.world.now)
+        record = group.write(ben, body)
+    group.synchronize()
+
+    assert record.digest in ben.membership.valid_actions()
+    assert (ada.is_member, first.is_member, second.is_member) == (False, True, False)
+
+
 def test_loser_of_join_token_race_cannot_stay_by_removing_inviter() -> None:
     """Regression: the loser's admission and its removal of the inviter formed a cycle.
 
