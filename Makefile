@@ -4,7 +4,7 @@
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 BUILDER := dist/install/venv
-PYTHON_CANDIDATES := $(if $(PYTHON),"$(PYTHON)",python3 python3.15 python3.14 python3.13 python3.12 python3.11 python)
+PYTHON_CANDIDATES := $(if $(PYTHON),"$(PYTHON)",python3.15 python3 python3.14 python)
 # The advice for an unsuitable Python repeats these.
 export MAKE_GOALS := $(MAKECMDGOALS)
 # Many container images set this variable. Every process that a test starts would then recompile its imports.
@@ -84,9 +84,9 @@ screenshots: $(INSTALLED) ## record the images in docs/pictures from a real grou
 	@PYTHONPATH=.:tests $(BIN)/python tools/screenshots.py
 
 a11y-setup: $(INSTALLED) ## download axe-core for the dashboard's accessibility test (needs npm)
-	@cd .venv && npm pack --silent axe-core@4.14.1 >/dev/null \
-	  && echo "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745  axe-core-4.14.1.tgz" | sha256sum -c --quiet \
-	  && tar -xzf axe-core-4.14.1.tgz --strip-components 1 package/axe.min.js
+	@cd .venv && npm pack --silent axe-core@4.14.2 >/dev/null \
+	  && echo "e371a5d1ea99627ab4c1a55c4bcea983e309887f5e86d91472c28a56c84f4d5c  axe-core-4.14.2.tgz" | sha256sum -c --quiet \
+	  && tar -xzf axe-core-4.14.2.tgz --strip-components 1 package/axe.min.js
 
 bench: $(INSTALLED) ## run the benchmarks of docs/reference/benchmarks.md (ARGS="--quick")
 	@$(BIN)/python -m benchmarks $(ARGS)
@@ -129,8 +129,8 @@ $(INSTALLED): ACTION := install
 $(BUILDER): ACTION := install-builder
 $(INSTALLED) $(BUILDER):
 	@for python in $(PYTHON_CANDIDATES); do \
-	  if "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then \
+	  if "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1; then \
 	    exec "$$python" tools/bootstrap.py $(ACTION) $(if $(PYTHON),--replace); \
 	  fi; \
 	done; \
-	echo "make: no Python 3.11 or newer found$(if $(PYTHON), as $(PYTHON)). Install one, or name it: make PYTHON=/path/to/python3" >&2; exit 1
+	echo "make: no Python 3.14 or newer found$(if $(PYTHON), as $(PYTHON)). Install Python 3.15, as README.md says, or name it: make PYTHON=/path/to/python3" >&2; exit 1

@@ -27,7 +27,7 @@ install_actual() (
   prefix=$PWD/.venv/actual
   [ ! -f "$prefix/app/node_modules/better-sqlite3/build/Release/better_sqlite3.node" ] || exit 0
   install_packages g++=g++
-  [ -x "$prefix/bin/node" ] || micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge nodejs=22
+  [ -x "$prefix/bin/node" ] || micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge nodejs=26
   export PATH=$prefix/bin:$PATH CFLAGS=-O0 CXXFLAGS=-O0 npm_config_nodedir=$prefix
   npm install --ignore-scripts --no-audit --prefix "$prefix/app" @actual-app/{sync-server,api}@26.9.0
   npm rebuild --prefix "$prefix/app" better-sqlite3
@@ -52,7 +52,7 @@ install_packages() {
 
 # The supported versions of CPython, oldest first. The README names the same range.
 # shellcheck disable=SC2034
-PYTHONS=(3.11 3.12 3.13 3.14 3.15)
+PYTHONS=(3.14 3.15)
 
 # Install conda-forge's build of the Python VERSION unless it is cached, and print the path of its program.
 install_python() {

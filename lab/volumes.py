@@ -235,7 +235,8 @@ class VolumeScenarioGenerator:
     def _triggered_fault(self, at_s: float) -> list[AnyAction]:
         """Draw one fault, and a second one that is triggered during the failover that the first may cause."""
         rng = self._rng
-        step = rng.choice((*get_args(FailoverStep), "vote", "vote", "vote"))
+        steps: tuple[FailoverStep, ...] = (*get_args(FailoverStep), "vote", "vote", "vote")
+        step = rng.choice(steps)
         triggered = actions.TriggeredFault(
             at_s=at_s,
             step=step,

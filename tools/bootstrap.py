@@ -1,6 +1,6 @@
 """Create `.venv` from `requirements.lock` on a machine that has only Python and make.
 
-This script runs on the system Python (3.11 or newer) and uses only the standard library. Every package,
+This script runs on the system Python (3.14 or newer) and uses only the standard library. Every package,
 including `uv`, is pinned by hash in the lock file. The project is installed last, in editable mode, and is
 built offline by the locked hatchling. `make install` gets a small environment of its own instead.
 
@@ -32,7 +32,7 @@ BUILDER_PACKAGES = ("blake3", "msgspec", "patchelf", "pip", "psutil", "uv")
 LOCK = ROOT / "requirements.lock"
 LOCK_ENTRY = re.compile(r"^((\S+)==.*\n(?:    --hash=.*\n)+)((?:    #.*\n)*)", re.MULTILINE)
 STAMP_NAME = ".installed"
-PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+PYTHONS = ("3.14", "3.15")
 """The versions of CPython for which every locked package has a wheel. Others are tried too."""
 IS_FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 PRINT_VERSION = """import sys

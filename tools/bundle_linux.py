@@ -20,13 +20,13 @@ from pathlib import Path
 from platform import libc_ver
 
 from bundle_parts import (
-    CONDA_PYTHON,
     EXCLUDED,
     ROOT,
     BuildUnavailableError,
     fetch_conda_python,
     install_packages,
     pack_shell_bundle,
+    read_conda_python_version,
     run,
 )
 
@@ -50,7 +50,7 @@ def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
         python_version = sysconfig.get_python_version()
         copy_local_python(directory / "python", f"python{python_version}")
     else:
-        python_version = CONDA_PYTHON
+        python_version = read_conda_python_version(platform)
         copy_conda_python(directory / "python", f"python{python_version}", platform)
     python = f"python{python_version}"
     for name in ("python", "python3"):

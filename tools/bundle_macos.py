@@ -12,11 +12,19 @@ import shutil
 from pathlib import Path
 
 from bundle_linux import LAUNCHER
-from bundle_parts import CONDA_PYTHON, EXCLUDED, ROOT, fetch_conda_python, install_packages, pack_shell_bundle
+from bundle_parts import (
+    EXCLUDED,
+    ROOT,
+    fetch_conda_python,
+    install_packages,
+    pack_shell_bundle,
+    read_conda_python_version,
+)
 
 from colla.model.bundle_header import BundleHeader
 
-PYTHON = f"python{CONDA_PYTHON}"
+PYTHON_VERSION = read_conda_python_version("macos-arm64")
+PYTHON = f"python{PYTHON_VERSION}"
 NEEDED_LIBRARY = re.compile(rb"@rpath/(lib[\w.]{1,60}\.dylib)\0")
 # The bundled OpenSSL would look for certificates where it was built.
 CERTIFICATES = 'export SSL_CERT_FILE="${SSL_CERT_FILE:-/etc/ssl/cert.pem}"\n'
@@ -27,7 +35,7 @@ def build_macos_bundle(platform: str, version: str, directory: Path) -> bytes:
     copy_published_python(directory / "python", platform)
     packages = directory / "lib" / PYTHON / "site-packages"
     programs = directory / "bin"
-    install_packages(packages, "aarch64-apple-darwin", CONDA_PYTHON, version)
+    install_packages(packages, "aarch64-apple-darwin", PYTHON_VERSION, version)
     programs.mkdir()
     (packages / "bin" / "uv").rename(programs / "uv")
     shutil.rmtree(packages / "bin")
@@ -37,7 +45,7 @@ def build_macos_bundle(platform: str, version: str, directory: Path) -> bytes:
     (programs / "colla").chmod(0o755)
     (directory / "pyvenv.cfg").write_text("include-system-site-packages = false\n", "ascii")
     script = (ROOT / "tools" / "installer.sh").read_text("ascii").replace("@SYSTEM@", "Darwin arm64")
-    header = BundleHeader(version, platform, "macOS 13 or newer on Apple silicon (untested)", CONDA_PYTHON)
+    header = BundleHeader(version, platform, "macOS 13 or newer on Apple silicon (untested)", PYTHON_VERSION)
     return pack_shell_bundle(directory, script, header)
 
 

@@ -10,6 +10,7 @@ import gzip
 import hashlib
 import io
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -27,8 +28,6 @@ from colla.version import write_version_stamp
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-CONDA_PYTHON = "3.14"
-"""The Python version that the files in `tools/pythons` pin: the newest that all platforms have."""
 # Tests, GUI modules, build tools, and modules that link to libraries under the GPL or a similar license.
 EXCLUDED = shutil.ignore_patterns(
     *(
@@ -72,6 +71,12 @@ def list_conda_packages(platform: str) -> list[str]:
     """Return the pinned packages of a platform's Python, as `SUBDIR/FILE#SHA256`."""
     lines = (ROOT / "tools" / "pythons" / f"{platform}.lock").read_text("ascii").splitlines()
     return [line for line in lines if line and not line.startswith("#")]
+
+
+def read_conda_python_version(platform: str) -> str:
+    """Return the version of the Python that is pinned for a platform, such as "3.15"."""
+    (version,) = re.findall(r"/python-(3\.\d+)\.", "\n".join(list_conda_packages(platform)))
+    return version
 
 
 @contextmanager
@@ -118,7 +123,7 @@ def install_packages(packages: Path, uv_platform: str, python_version: str, vers
 
     Args:
         uv_platform: uv's name for the target, such as `aarch64-manylinux_2_28`.
-        python_version: The target's Python version, such as "3.11".
+        python_version: The target's Python version, such as "3.15".
         version: The version that the copy of colla reports.
     Raises:
         bootstrap.UnsuitablePythonError: The Python that runs this script cannot install these wheels.

@@ -11,18 +11,19 @@ import zlib
 from pathlib import Path
 
 from bundle_parts import (
-    CONDA_PYTHON,
     EXCLUDED,
     ROOT,
     BuildUnavailableError,
     fetch_conda_python,
     install_packages,
+    read_conda_python_version,
     run,
 )
 
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
-PYTHON = f"python{CONDA_PYTHON.replace('.', '')}"
+PYTHON_VERSION = read_conda_python_version("windows-x86_64")
+PYTHON = f"python{PYTHON_VERSION.replace('.', '')}"
 PROGRAM_FILES = (
     *("python.exe", "python3.dll", f"{PYTHON}.dll", "vcruntime140.dll", "vcruntime140_1.dll", "zlib.dll"),
     *(f"Library/bin/{name}.dll" for name in ("ffi-8", "libbz2", "libexpat", "liblzma", "sqlite3")),
@@ -50,7 +51,7 @@ def build_windows_bundle(platform: str, version: str, directory: Path) -> bytes:
     # `platform` works without this module, which crashes in the Wine of our tests.
     (program / "DLLs" / "_wmi.pyd").unlink()
     packages = program / "Lib" / "site-packages"
-    install_packages(packages, "x86_64-pc-windows-msvc", CONDA_PYTHON, version)
+    install_packages(packages, "x86_64-pc-windows-msvc", PYTHON_VERSION, version)
     (program / "Scripts").mkdir()
     next(packages.glob("*/uv.exe")).rename(program / "Scripts" / "uv.exe")
     for unused in (*packages.glob("bin"), *packages.glob("Scripts")):
@@ -67,7 +68,7 @@ def build_windows_bundle(platform: str, version: str, directory: Path) -> bytes:
         f"-DOUTPUT={output}",
         ROOT / "tools" / "installer.nsi",
     )
-    header = BundleHeader(version, platform, "Windows 10 or newer on x86-64", CONDA_PYTHON)
+    header = BundleHeader(version, platform, "Windows 10 or newer on x86-64", PYTHON_VERSION)
     return add_header(output.read_bytes(), header)
 
 

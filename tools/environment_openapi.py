@@ -6,7 +6,6 @@ it up to date.
 
 from __future__ import annotations
 
-import inspect
 import json
 import re
 from pathlib import Path
@@ -45,9 +44,6 @@ def document() -> dict[str, Any]:
     for call in calls:
         types += [call.response] if call.body is None else [call.response, call.body]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
-    for component in components.values():
-        if "description" in component:  # Python 3.13 and later remove the indentation of docstrings.
-            component["description"] = inspect.cleandoc(component["description"])
     schema_of = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for call in calls:

@@ -18,12 +18,12 @@ OPTIONS = ("--quiet", "--universal", "--generate-hashes", "--no-build", "--no-he
 
 
 def lock_recipe(uv: str, directory: Path) -> None:
-    """Resolve one recipe's requirements to wheels for Python 3.11 and newer."""
+    """Resolve one recipe's requirements to wheels for Python 3.14 and newer."""
     about = directory / ABOUT_NAME
     lock = directory / "requirements.lock"
     settings = tomllib.loads(about.read_text())
     pins = subprocess.check_output(
-        [uv, "pip", "compile", *OPTIONS, "--python-version", "3.11", "-"],
+        [uv, "pip", "compile", *OPTIONS, "--python-version", "3.14", "-"],
         input="\n".join(settings["requirements"]),
         cwd=directory,  # uv reads the recipe's settings there, as it does when the app is installed.
         text=True,

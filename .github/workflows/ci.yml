@@ -16,15 +16,14 @@ jobs:
   run:
     runs-on: ubuntu-24.04
     timeout-minutes: 82
-    # This image is Debian 12 with Python 3.11, make and a current Node.js. The tests create namespaces,
+    # This image is Debian 12 with make and Node.js 26. The tests create namespaces,
     # cgroups and containers, which needs privileges and a /tmp that is not on overlayfs.
     container:
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
-      - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/run
 
   nightly-parts:
@@ -44,7 +43,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --privileged --init --volume /tmp
     strategy:
       fail-fast: false
@@ -56,7 +55,6 @@ jobs:
           fetch-depth: 0 # The part `upgrades` starts from the newest release tag.
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*' # The container's user does not own the checkout.
-      - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/nightly ${{ matrix.part }}
       - if: matrix.part == 'coverage'
         uses: actions/upload-artifact@v4
@@ -71,7 +69,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --privileged --init --volume /tmp
     strategy:
       fail-fast: false
@@ -80,7 +78,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
-      - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/app ${{ matrix.app }}
 
   # The other jobs run as root in a container, which AppArmor does not restrict.
@@ -89,6 +86,7 @@ jobs:
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v6 # It reads .python-version.
       - run: .ci/ubuntu
 
   # Nobody has run colla on a Mac, so a failure here does not fail the workflow yet.
@@ -100,5 +98,5 @@ jobs:
     continue-on-error: true
     steps:
       - uses: actions/checkout@v4
-      - run: brew install python@3.11 micromamba
-      - run: PYTHON=python3.11 .ci/macos
+      - run: brew install python@3.15 micromamba
+      - run: PYTHON=python3.15 .ci/macos

@@ -21,7 +21,7 @@ from colla.host.installation import read_program_state
 
 pytestmark = [pytest.mark.cluster, needs_bubblewrap]
 
-OTHER_PYTHON = "3.13" if HERE.python == "3.14" else "3.14"
+OTHER_PYTHON = "3.15" if HERE.python == "3.14" else "3.14"
 PROJECT = {
     "colla.toml": b'command = "python3 -m http.server --bind 127.0.0.1 $PORT"',
     "requirements.txt": b"compiled==1.0\n",

@@ -31,7 +31,9 @@ def bootstrap(root: Path) -> dict[str, Any]:
 
 def test_the_readme_and_ci_name_the_supported_pythons(root: Path, bootstrap: dict[str, Any]) -> None:
     versions = bootstrap["PYTHONS"]
-    assert f"CPython {versions[0]} to {versions[-1]}" in (root / "README.md").read_text("utf-8")
+    assert f"[Python {versions[-1]}]" in (root / "README.md").read_text("utf-8")
+    assert (root / ".python-version").read_text("utf-8") == f"{versions[-1]}\n"
+    assert f'requires-python = ">={versions[0]}"' in (root / "pyproject.toml").read_text("utf-8")
     assert f"PYTHONS=({' '.join(versions)})" in (root / ".ci" / "common.sh").read_text("utf-8")
 
 

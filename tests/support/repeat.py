@@ -17,7 +17,6 @@ import shlex
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager
@@ -25,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-AUDIT_EVENTS = ("socket.", "subprocess.", "os.fork", "os.posix_spawn")
+AUDIT_EVENTS = ("socket.", "subprocess.", "os.fork", "os.posix_spawn", "_thread.start", "time.sleep")
 """The prefixes of the audit events that select a test."""
 BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 """This program also ends if its parent is killed."""
@@ -67,18 +66,6 @@ class TimingDependenceRecorder:
         self._path = path
         self._has_event = False
         sys.addaudithook(self._observe)
-        # Python 3.11 has no audit events for these two.
-        self._observe_calls(threading.Thread, "start")
-        self._observe_calls(time, "sleep")
-
-    def _observe_calls(self, owner: object, name: str) -> None:
-        function = getattr(owner, name)
-
-        def call(*arguments: object) -> object:
-            self._has_event = True
-            return function(*arguments)
-
-        setattr(owner, name, call)
 
     def _observe(self, event: str, arguments: tuple[object, ...]) -> None:
         if event.startswith(AUDIT_EVENTS):

@@ -11,6 +11,7 @@ import lzma
 import re
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Final, Literal, cast
@@ -19,7 +20,8 @@ UNPACKED_BYTES_MAX: Final = 16 << 30
 """The maximum unpacked size of all layers of an image together."""
 ENTRIES_MAX: Final = 1_000_000
 """The maximum number of files in an image, each of which takes an inode."""
-ZSTD_WINDOW_BYTES_MAX: Final = 128 << 20
+ZSTD_WINDOW_LOG_MAX: Final = 27
+"""A layer may make the decompressor keep at most 128 MiB."""
 MAGIC_BYTES: Final = 6
 
 LayerCompression = Literal["gzip", "bzip2", "xz", "zstd"]
@@ -49,8 +51,6 @@ def open_layer(path: Path) -> Iterator[IO[bytes]]:
         InvalidLayerError: What is read cannot be decompressed.
         OSError: The file cannot be read.
     """
-    import zstandard
-
     with path.open("rb") as raw:
         compression = read_compression(raw)
         raw.seek(0)
@@ -62,10 +62,10 @@ def open_layer(path: Path) -> Iterator[IO[bytes]]:
         elif compression == "xz":
             content = lzma.LZMAFile(raw)  # noqa: SIM115 - it is closed below
         elif compression == "zstd":
-            decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX)
-            content = decompressor.stream_reader(raw, read_across_frames=True)
+            options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
+            content = zstd.ZstdFile(raw, options=options)
         try:
             with cast("IO[bytes]", content) as file:
                 yield file
-        except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstandard.ZstdError) as error:
+        except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstd.ZstdError) as error:
             raise InvalidLayerError(f"it is corrupt ({error})") from None

@@ -300,7 +300,9 @@ class AlertFinding(Finding, frozen=True):
 
 def file_under(kind: AlertKind, finding: Finding) -> AlertFinding:
     """Return any finding as one that can become an alert of this kind."""
-    return AlertFinding(**msgspec.structs.asdict(finding) | {"code": kind.code})
+    fields = msgspec.structs.asdict(finding)
+    fields["code"] = kind.code
+    return AlertFinding(**fields)
 
 
 def choose_status(is_failing: bool | None) -> FindingStatus:

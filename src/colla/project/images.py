@@ -14,9 +14,11 @@ import contextlib
 import hashlib
 import posixpath
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from compression import zstd
+from functools import partial
 from pathlib import Path
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import msgspec
 
@@ -46,9 +48,6 @@ _INDEXES: Final = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
 )
-
-
-T = TypeVar("T")
 
 
 class _DockerManifestEntry(msgspec.Struct, rename="pascal"):
@@ -260,7 +259,7 @@ class _ImageUnpacker:
         manifest = self._decode_member(_blob_path(found[0].digest), _OciManifest)
         return _blob_path(manifest.config.digest), [_blob_path(layer.digest) for layer in manifest.layers]
 
-    def _decode_member(self, name: str, kind: type[T]) -> T:
+    def _decode_member[T](self, name: str, kind: type[T]) -> T:
         with self._open(name) as file:
             data = file.read(META_BYTES_MAX + 1)
         if len(data) > META_BYTES_MAX:
@@ -289,8 +288,6 @@ class _ImageUnpacker:
 
     def _write(self, name: str, *, is_layer: bool = False) -> str:
         """Write an archive member under the hash of its content, and return that relative path."""
-        import zstandard
-
         if name in self._written:
             return self._written[name]
         fresh = self._directory / "blobs" / "new"
@@ -298,13 +295,22 @@ class _ImageUnpacker:
         with self._open(name) as source, fresh.open("wb") as target:
             is_plain_layer = is_layer and read_compression(source) is None
             source.seek(0)
-            content = zstandard.ZstdCompressor().stream_reader(source) if is_plain_layer else source
-            while block := content.read(BLOCK_BYTES):
+            blocks: Iterable[bytes] = iter(partial(source.read, BLOCK_BYTES), b"")
+            if is_plain_layer:
+                blocks = _compress_blocks(blocks)
+            for block in blocks:
                 hasher.update(block)
                 target.write(block)
         self._written[name] = f"blobs/sha256/{hasher.hexdigest()}"
         fresh.replace(self._directory / self._written[name])
         return self._written[name]
+
+
+def _compress_blocks(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the pieces of one zstd frame that contains all of `blocks`."""
+    compressor = zstd.ZstdCompressor()
+    yield from map(compressor.compress, blocks)
+    yield compressor.flush()
 
 
 def _blob_path(digest: str) -> str:

@@ -162,10 +162,10 @@ def write_wiki_index(directory: Path) -> None:
     lock = get_recipe_directory("wiki") / "requirements.lock"
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "tools")
-        from bundle_parts import CONDA_PYTHON
+        from bundle_parts import read_conda_python_version
     # These are the Python and the platforms of the bundle.
     options = [
-        f"--python-version={CONDA_PYTHON}",
+        f"--python-version={read_conda_python_version('linux-x86_64')}",
         *(f"--platform=manylinux_2_{minor}_x86_64" for minor in (17, 28)),
     ]
     download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]

@@ -9,10 +9,10 @@ import json
 import lzma
 import tarfile
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 from support.environments import oci
 from support.error_codes import raises_code
 
@@ -124,7 +124,7 @@ def written(directory: Path, data: bytes) -> Path:
 
 
 @pytest.mark.parametrize("kind", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT, tarfile.USTAR_FORMAT])
-@pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress, zstandard.compress])
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress, zstd.compress])
 def test_valid_layer_is_measured(tmp_path, kind, pack):
     directory = tarfile.TarInfo("folder")
     directory.type = tarfile.DIRTYPE
@@ -158,7 +158,7 @@ SKIPPABLE_FRAME = b"\x50\x2a\x4d\x18" + bytes(4)
 
 def test_engine_gets_a_zstd_layer_decompressed(tmp_path):
     unpadded = tar(file("a", 1000))[:1512]
-    frames = zstandard.compress(unpadded[:100]) + SKIPPABLE_FRAME + zstandard.compress(unpadded[100:])
+    frames = zstd.compress(unpadded[:100]) + SKIPPABLE_FRAME + zstd.compress(unpadded[100:])
     image = read_image(oci.write_directory(tmp_path, oci.with_layer(oci.image(["sh"]), frames)))
     output = io.BytesIO()
     image.write_archive(output)
@@ -186,9 +186,9 @@ def changed(data: bytes, at: int, text: bytes) -> bytes:
         (gzip.compress(tar(file("a", 10)), mtime=0)[:60], "corrupt"),
         (b"\x28\xb5\x2f\xfd" + b"\xff" * 600, "corrupt"),
         (b"\x28\xb5\x2f\xfd\x00\xa0" + bytes(600), "too much memory"),
-        (zstandard.compress(gzip.compress(tar(), mtime=0)), "compressed twice"),
-        (zstandard.compress(tar()) + zstandard.compress(tar(file("a", 2 * MIB))), "more than 1 MiB"),
-        (SKIPPABLE_FRAME + zstandard.compress(tar(file("a", 2 * MIB))), "more than 1 MiB"),
+        (zstd.compress(gzip.compress(tar(), mtime=0)), "compressed twice"),
+        (zstd.compress(tar()) + zstd.compress(tar(file("a", 2 * MIB))), "more than 1 MiB"),
+        (SKIPPABLE_FRAME + zstd.compress(tar(file("a", 2 * MIB))), "more than 1 MiB"),
     ],
 )
 def test_unmeasurable_layer_is_rejected(tmp_path, data, why):

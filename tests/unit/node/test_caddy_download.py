@@ -7,10 +7,10 @@ import io
 import tarfile
 import zipfile
 from collections.abc import AsyncIterator
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
@@ -28,7 +28,7 @@ def build_package(program: bytes) -> bytes:
         archive.addfile(member, io.BytesIO(program))
     outer = io.BytesIO()
     with zipfile.ZipFile(outer, "w") as package:
-        package.writestr(f"pkg-{PACKAGE_NAME}.tar.zst", zstandard.compress(inner.getvalue()))
+        package.writestr(f"pkg-{PACKAGE_NAME}.tar.zst", zstd.compress(inner.getvalue()))
     return outer.getvalue()
 
 

@@ -12,7 +12,7 @@ from colla.api.paths import NODE_MODULE_ARGUMENTS
 
 ON_DEMAND = (
     "acme", "apprise", "certifi", "colla.client.client", "cronsim", "difflib", "dns", "kr8s",
-    "prometheus_client", "rich", "tarfile", "typer", "yaml", "zstandard",
+    "prometheus_client", "rich", "tarfile", "typer", "yaml",
 )  # fmt: skip
 
 

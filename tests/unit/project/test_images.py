@@ -7,11 +7,11 @@ import hashlib
 import io
 import json
 import tarfile
+from compression import zstd
 from pathlib import Path
 from typing import Any
 
 import pytest
-import zstandard
 from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
@@ -90,10 +90,10 @@ def test_an_archive_becomes_files_named_by_their_content(tmp_path: Path, kind: s
     assert entry["Layers"] == [f"blobs/sha256/{sha(stored)}"] * len(entry["Layers"])
     files = sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
     assert files == sorted({"manifest.json", entry["Config"], *entry["Layers"]})
-    assert zstandard.decompress(stored, len(LAYER)) == LAYER
+    assert zstd.decompress(stored) == LAYER
 
 
-@pytest.mark.parametrize("pack", [bytes, gzip.compress, zstandard.compress])
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, zstd.compress])
 def test_layers_are_stored_compressed_and_stay_readable(tmp_path: Path, pack: Any) -> None:
     files = {"long" * 50: b"text" * 100_000, "etc/passwd": b"app:x:70:71::/:/bin/sh"}
     layer = pack(write(tmp_path / "layer.tar", files).read_bytes())

@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from compression import zstd
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -36,9 +37,6 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES
 from colla.volume_format.rows import INODE_MAX
 
-if TYPE_CHECKING:
-    from zstandard import ZstdCompressionDict
-
 VOLUME_STREAM = "data"
 PART_BYTES = BATCH_BYTES
 """The target size of a delta part before compression."""
@@ -46,6 +44,8 @@ PART_BYTES_MAX = 2 * PART_BYTES
 BASES_MAX = 128
 RECORDS_PER_MESSAGE_MAX = 64
 FRAME_BYTES_MAX = 2 << 20
+REFERENCE_BYTES_MIN = 8
+"""zstd cannot use a shorter dictionary."""
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
 CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // PAGE_BYTES
@@ -310,7 +310,6 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | SpaceChanged
     | LogRecords
 )
-W = TypeVar("W", bound=ReplicationMessage)
 
 
 class ReplicationChannel:
@@ -338,7 +337,7 @@ class ReplicationChannel:
             await self.wait_for_turn()
         await self._upload.send(self._stream, encode_frame(message), self.accept_timeout_s)
 
-    async def receive(
+    async def receive[W: ReplicationMessage](
         self, kind: type[W], timeout_s: float | None = IDLE_TIMEOUT_S, bytes_max: int = FRAME_BYTES_MAX
     ) -> W:
         """Return the next message, which must be of type `kind` and at most `bytes_max` bytes long."""
@@ -375,9 +374,7 @@ async def connect(
 
 def compress(data: bytes, reference: bytes = b"") -> bytes:
     """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
-    import zstandard
-
-    return zstandard.ZstdCompressor(dict_data=_dictionary(reference)).compress(data)
+    return zstd.compress(data, zstd_dict=_dictionary(reference))
 
 
 def decompress(data: bytes, reference: bytes = b"") -> bytes:
@@ -386,21 +383,21 @@ def decompress(data: bytes, reference: bytes = b"") -> bytes:
     Raises:
         MalformedMessageError: The data is invalid or would expand to more than 2 MiB.
     """
-    import zstandard
-
     try:
-        if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
+        size_bytes = zstd.get_frame_info(data).decompressed_size
+        if size_bytes is None or size_bytes > FRAME_BYTES_MAX:
             raise MalformedMessageError("the part is too large")
-        return zstandard.ZstdDecompressor(dict_data=_dictionary(reference)).decompress(data)
-    except zstandard.ZstdError as error:
+        decompressor = zstd.ZstdDecompressor(_dictionary(reference))
+        content = decompressor.decompress(data, FRAME_BYTES_MAX + 1)
+    except zstd.ZstdError as error:
         raise MalformedMessageError("the part cannot be decompressed") from error
+    if not decompressor.eof:
+        raise MalformedMessageError("the part cannot be decompressed")
+    return content
 
 
-def _dictionary(reference: bytes) -> ZstdCompressionDict | None:
-    import zstandard
-
-    return (
-        zstandard.ZstdCompressionDict(reference, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
-        if reference
-        else None
-    )
+def _dictionary(reference: bytes) -> tuple[zstd.ZstdDict, int] | None:
+    if len(reference) < REFERENCE_BYTES_MIN:
+        return None
+    # In any other mode, zstd would parse a reference that begins like one of its own dictionaries.
+    return zstd.ZstdDict(reference, is_raw=True).as_prefix

@@ -19,6 +19,7 @@ import errno
 import os
 import struct
 from collections.abc import Sequence
+from compression import zstd
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -99,11 +100,9 @@ class WriteLog:
     """
 
     def __init__(self, store: Path) -> None:
-        import zstandard
-
         self._path = Path(f"{store}{LOG_SUFFIX}")
         self._mark_path = Path(f"{store}{LOG_MARK_SUFFIX}")
-        self._compressor = zstandard.ZstdCompressor(level=1)
+        self._compressor = zstd.ZstdCompressor(level=1)
         self._files = contextlib.ExitStack()
         self._last: LogAppend | None = None
         self.size_bytes = 0
@@ -119,7 +118,7 @@ class WriteLog:
             self._create_files()
         elif self._last.revision == newest.revision:
             first = self._last.end_sector
-        data = self._compressor.compress(msgspec.msgpack.encode(records))
+        data = self._compressor.compress(msgspec.msgpack.encode(records), zstd.ZstdCompressor.FLUSH_FRAME)
         pieces = [data[at : at + SECTOR_DATA_BYTES] for at in range(0, len(data), SECTOR_DATA_BYTES)]
         append = LogAppend(newest.revision, newest.position, first, first + len(pieces))
         sectors = [LogSector(append, index, piece) for index, piece in enumerate(pieces, first)]
@@ -182,8 +181,6 @@ def _read_sectors(path: Path) -> tuple[dict[int, LogSector], list[int]]:
 
 def read_log(store: Path, revision: int) -> LogContents:
     """Read the log of the store at a path, whose metadata have `revision`. Raises `OSError`."""
-    import zstandard
-
     marks, unread_marks = _read_sectors(Path(f"{store}{LOG_MARK_SUFFIX}"))
     sectors, unread = _read_sectors(Path(f"{store}{LOG_SUFFIX}"))
     records: list[LogRecord] = []
@@ -195,7 +192,7 @@ def read_log(store: Path, revision: int) -> LogContents:
         pieces.append(sector.data)
         index += 1
         if index == sector.append.end_sector:
-            records += msgspec.msgpack.decode(zstandard.decompress(b"".join(pieces)), type=list[LogRecord])
+            records += msgspec.msgpack.decode(zstd.decompress(b"".join(pieces)), type=list[LogRecord])
             pieces = []
             complete_end = index
     # A mark proves that its own append was synced, and any other sector that the append before it was.
