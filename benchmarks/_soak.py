@@ -48,7 +48,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 import psutil
@@ -88,7 +88,6 @@ from colla.platforms.processes import raise_open_file_limit
 from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
 from demo import wiki
 
-T = TypeVar("T")
 OWNER = SITES[0]
 """The owner of the services. To show leaks, her node is not restarted after the first third of the run."""
 HOME_KINDS = dict(zip(SITES, (HomeKind.CLOSED, HomeKind.OPEN, HomeKind.CARRIER_NAT), strict=True))
@@ -343,7 +342,7 @@ class SoakCluster(HomeInternet):
             self.record(SoakEvent(kind, site, began_s, self.now_s(), error))
             self.log(f"{site}: end of {kind} {error}")
 
-    async def _retry(self, site: str, command: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, site: str, command: Callable[[], Awaitable[T]]) -> T:
         """Repeat a command until it succeeds, as an operator would whose node is down or cut off."""
         last = ""
         while True:

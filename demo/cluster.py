@@ -14,7 +14,6 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -184,8 +183,6 @@ CONTRIBUTION_OPTIONS = (
 PROBE_INTERVAL_S = 0.2
 TIMEOUT_S = 300.0
 """A service that takes longer has not come back. An idle computer needs about ten seconds."""
-
-T = TypeVar("T")
 
 
 class DemoProfile(msgspec.Struct, frozen=True):
@@ -467,7 +464,7 @@ class DemoCluster:
             self.profile.repair_timeout_s,
         )
 
-    async def poll_until(self, description: str, probe: Callable[[], Awaitable[T | None]]) -> T:
+    async def poll_until[T](self, description: str, probe: Callable[[], Awaitable[T | None]]) -> T:
         """Call `probe` until it returns a true value, and return that value.
 
         Raises:

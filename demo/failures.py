@@ -65,7 +65,7 @@ async def watch_services(cluster: DemoCluster) -> NoReturn:
                 try:
                     async with cluster.laptop.open_client() as client:
                         why = await client.explain_placement(service.name)
-                except (CollaError, OSError):
+                except CollaError, OSError:
                     continue  # The demo has killed the laptop or the master.
                 check_failures(service.name, why.failures)
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -184,7 +184,7 @@ def print_report(
     name_width, *widths = (max(map(len, cells)) for cells in zip(*rows, strict=True))
     out.print_text("")
     for name, *cells in rows:
-        out.print_verbatim("  ".join([name.ljust(name_width), *map(str.rjust, cells, widths)]))
+        out.print_verbatim("  ".join([name.ljust(name_width), *map(str.rjust, cells, widths, strict=False)]))
     out.print_text("")
     out.print_text("DETECTED: the time until the killed node was declared offline.")
     out.print_text("RECOVERED: the time until all replicas ran again. Replacement starts before detection.")

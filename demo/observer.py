@@ -123,7 +123,7 @@ class GroupObserver:
             try:
                 async with self._laptop.open_client() as client:
                     await self._poll_with_client(client, interval_s)
-            except (CollaError, OSError):
+            except CollaError, OSError:
                 await self._update_status(None)
             await asyncio.sleep(RECONNECT_S)
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from random import Random
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.replica.rebuild import LossDecision, rebuild_store
@@ -80,8 +80,6 @@ from colla.volume_format.rows import (
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 from support.volumes.equal_sums import FORGED_BLOCKS, HONEST_FILE, ZERO_SUM_PARTS, build_part, read_rows
 from support.volumes.volume_replicas import DEFINITION
-
-T = TypeVar("T")
 
 OPERATIONS_MAX = 64
 RECORDS_MAX = 8
@@ -167,7 +165,7 @@ class HostileWriter:
         except CorruptPageError as error:  # A part may be compressed against a lost page.
             self._check_lost(error.page)
 
-    def _choose(self, options: Sequence[T]) -> T:
+    def _choose[T](self, options: Sequence[T]) -> T:
         return options[next(self._bytes, 0) % len(options)]
 
     # -- changes that usually fit the tree --

@@ -87,7 +87,7 @@ def make_wire() -> Feed:
     def feed(data: bytes) -> None:
         try:
             message = codec.decode(data)
-        except (UnknownMessageError, ValueError):
+        except UnknownMessageError, ValueError:
             return
         assert codec.decode(codec.encode(message)) == message, "the message does not round-trip"
 

@@ -44,7 +44,7 @@ class Victim:
         self._renew_group_if_due()
         try:
             message = self.target.core.codec.decode(frame)
-        except (UnknownMessageError, ValueError):
+        except UnknownMessageError, ValueError:
             return  # A real link drops and counts such a frame.
         self.target.post(MessageReceived(self.peer.node, message))
         self._run_and_check()

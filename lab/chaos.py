@@ -12,7 +12,7 @@ import gc
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -96,7 +96,6 @@ ROUNDS_MAX = 6
 
 RUN_COMMAND = "python -m lab run"
 
-S = TypeVar("S", PresencePattern, SiteSpec)
 ShrinkProgress = Callable[[int, Scenario], None]
 
 
@@ -869,7 +868,7 @@ def iter_simplifications(scenario: Scenario) -> Iterator[Scenario]:
         yield replace_fields(scenario, actions=earlier, ends_s=scenario.ends_s - first_s)
 
 
-def _without_node(shared: S, node: str) -> S:
+def _without_node[S: (PresencePattern, SiteSpec)](shared: S, node: str) -> S:
     """Return a copy of the presence pattern or site without this node."""
     return msgspec.structs.replace(shared, nodes=tuple(name for name in shared.nodes if name != node))
 

@@ -29,7 +29,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Generic, Protocol, TypeVar
+from typing import Annotated, Any, Protocol
 
 import msgspec
 import typer
@@ -70,10 +70,6 @@ class ExperimentCase(Protocol):
     def key(self) -> str: ...
 
 
-C = TypeVar("C", bound=ExperimentCase)
-R = TypeVar("R")
-
-
 class ResultFileHeader(msgspec.Struct, frozen=True):
     """The first line of a result file.
 
@@ -92,7 +88,7 @@ class ResultLine(msgspec.Struct, frozen=True):
     result: msgspec.Raw
 
 
-class ExperimentResults(msgspec.Struct, Generic[C, R], frozen=True):
+class ExperimentResults[C: ExperimentCase, R](msgspec.Struct, frozen=True):
     """The (case, result) pairs of an experiment, in case order.
 
     `missing` counts the cases that did not run because the time budget ended or the run was stopped.
@@ -129,7 +125,7 @@ def make_header(experiment: str, parameters: msgspec.Struct | dict[str, Any]) ->
     return ResultFileHeader(experiment, get_program_version(), msgspec.to_builtins(parameters))
 
 
-class ResultFile(Generic[R]):
+class ResultFile[R]:
     """An append-only JSON Lines file of experiment results. With `path` None, results stay in memory.
 
     Opening it loads the existing results into `results`.
@@ -209,7 +205,7 @@ def _check_header(path: Path, found: ResultFileHeader, wanted: ResultFileHeader)
         )
 
 
-def run_cases(
+def run_cases[C: ExperimentCase, R](
     cases: Sequence[C],
     execute: Callable[[C], R],
     result_type: type[R],
@@ -264,7 +260,7 @@ def run_cases(
     return ExperimentResults(results, len(cases) - len(results), resumed, time.monotonic() - started_s)
 
 
-def _iter_results(
+def _iter_results[C: ExperimentCase, R](
     pool: Executor,
     execute: Callable[[C], R],
     remaining: Iterator[C],
@@ -380,7 +376,7 @@ class ExperimentOptions:
     ] = False
 
 
-async def run_experiment(
+async def run_experiment[C: ExperimentCase, R](
     context: CommandContext,
     options: ExperimentOptions,
     label: str,

@@ -249,9 +249,7 @@ class PartitionSkipCheck:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after the long list of skips.
-    def pytest_terminal_summary(
-        self, terminalreporter: pytest.TerminalReporter
-    ) -> Generator[None, None, None]:
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None]:
         outcome = yield
         if self.failure_reason:
             terminalreporter.section("partition tests left out", red=True)
@@ -281,9 +279,7 @@ class UnexpectedSkipCheck:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after pytest's own list of skips.
-    def pytest_terminal_summary(
-        self, terminalreporter: pytest.TerminalReporter
-    ) -> Generator[None, None, None]:
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None]:
         outcome = yield
         if self.unexpected:
             terminalreporter.section("skips that tests/support/nightly.py does not permit", red=True)

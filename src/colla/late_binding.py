@@ -6,14 +6,10 @@ constructed first. It receives a `LateBound`, which the code that creates both t
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from colla.model.errors import InvariantViolationError
 
-T = TypeVar("T")
 
-
-class LateBound(Generic[T]):
+class LateBound[T]:
     """A collaborator that does not exist yet when its user is constructed.
 
     Args:

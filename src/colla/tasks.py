@@ -23,7 +23,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, NamedTuple, Self, TypeVar, overload
+from typing import Any, NamedTuple, Self, overload
 from weakref import WeakValueDictionary
 
 from colla.model.errors import CollaError
@@ -31,9 +31,6 @@ from colla.model.errors import CollaError
 log = logging.getLogger(__name__)
 loop_log = logging.getLogger("asyncio")
 
-T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
 FailureHandler = Callable[[BaseException], object]
 
 RESTART_PAUSE_FIRST_S = 0.5
@@ -96,7 +93,7 @@ def format_traceback(error: BaseException) -> str:
     return "\n".join(reversed(parts))
 
 
-def spawn(
+def spawn[T](
     work: Coroutine[Any, Any, T], on_failure: FailureHandler | None = None, *, name: str = ""
 ) -> asyncio.Task[T]:
     """Start a task whose result nobody needs. If it raises an exception, report it and call `on_failure`.
@@ -117,7 +114,7 @@ def spawn(
     return task
 
 
-def spawn_linked(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn_linked[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task like `spawn`, and cancel the calling task if the new one raises an exception."""
     caller = asyncio.current_task()
     assert caller is not None
@@ -159,7 +156,7 @@ def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[Non
     return task
 
 
-def spawn_awaited(work: Awaitable[T]) -> asyncio.Task[T]:
+def spawn_awaited[T](work: Awaitable[T]) -> asyncio.Task[T]:
     """Start a task whose result or exception the caller is going to retrieve.
 
     An exception in `BUGS` is also reported at once, because the caller may have gone by then. asyncio reports
@@ -187,7 +184,7 @@ def spawn_awaited(work: Awaitable[T]) -> asyncio.Task[T]:
     return task
 
 
-async def wait_shielded(work: asyncio.Future[T]) -> T:
+async def wait_shielded[T](work: asyncio.Future[T]) -> T:
     """Return the result of `work`, or raise its exception. Canceling the caller does not cancel the work.
 
     Since Python 3.14, `asyncio.shield` reports every exception of work whose caller was canceled, even one
@@ -330,7 +327,7 @@ class BackgroundTasks:
     def __len__(self) -> int:
         return len(self._active)
 
-    def spawn(
+    def spawn[T](
         self, work: Coroutine[Any, Any, T], on_failure: FailureHandler | None = None
     ) -> asyncio.Task[T]:
         """Start `work` as a task that can be canceled with the rest of this set, and return it.
@@ -344,7 +341,7 @@ class BackgroundTasks:
         """Start a task in this set that awaits `start()`, and does so again after each exception."""
         return self._add(spawn_restarting(start))
 
-    def _add(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def _add[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         self._active[task] = None
         task.add_done_callback(self._active.pop)
         return task
@@ -374,11 +371,9 @@ class TaskScope(BackgroundTasks):
 
     A cancellation that arrives during that wait is passed on to the tasks, and raised once they have ended.
     Work that may never react to a cancellation therefore does not belong in a scope. An async generator may
-    yield inside the block if its consumer closes it, as with `contextlib.aclosing`. A task that loops should
-    use `asyncio.timeout`, because `asyncio.wait_for` can swallow a cancellation in Python 3.11.
+    yield inside the block if its consumer closes it, as with `contextlib.aclosing`.
 
-    This is not built on `asyncio.TaskGroup`, which in Python 3.11 and 3.12 drops a cancellation that
-    coincides with a task's failure, and can leave `Task.cancelling` set although nobody canceled the caller.
+    Unlike in `asyncio.TaskGroup`, a task's failure cancels the block only if `spawn_linked` started the task.
 
     Source:
         Structured concurrency, as in Java's `StructuredTaskScope` (JEP 453).
@@ -408,7 +403,7 @@ class TaskScope(BackgroundTasks):
         if is_canceled:
             raise asyncio.CancelledError
 
-    def spawn_awaited(
+    def spawn_awaited[T](
         self, work: Awaitable[T], close: Callable[[T], object] | None = None
     ) -> asyncio.Task[T]:
         """Start a task whose outcome the block reads if it needs it. An exception in `BUGS` is also reported.
@@ -422,11 +417,11 @@ class TaskScope(BackgroundTasks):
             self._closers[task] = close
         return task
 
-    def spawn_linked(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn_linked[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task like `spawn`, and cancel the calling task if the new one raises an exception."""
         return self._add(spawn_linked(work))
 
-    def keep(self, task: asyncio.Task[T]) -> T:
+    def keep[T](self, task: asyncio.Task[T]) -> T:
         """Return a finished task's result, which stays open unless the block fails or is canceled."""
         self._kept.append(task)
         return task.result()
@@ -437,11 +432,13 @@ def _has_result(task: asyncio.Task[Any]) -> bool:
 
 
 @overload
-async def run_all(first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...
+async def run_all[T, U](first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...
 @overload
-async def run_all(first: Awaitable[T], second: Awaitable[U], third: Awaitable[V], /) -> tuple[T, U, V]: ...
+async def run_all[T, U, V](
+    first: Awaitable[T], second: Awaitable[U], third: Awaitable[V], /
+) -> tuple[T, U, V]: ...
 @overload
-async def run_all(*awaitables: Awaitable[T]) -> tuple[T, ...]: ...
+async def run_all[T](*awaitables: Awaitable[T]) -> tuple[T, ...]: ...
 async def run_all(*awaitables: Awaitable[Any]) -> tuple[Any, ...]:
     """Run the awaitables in a `TaskScope`, and return their results in order.
 
@@ -452,7 +449,7 @@ async def run_all(*awaitables: Awaitable[Any]) -> tuple[Any, ...]:
     return await _run_until(asyncio.FIRST_EXCEPTION, awaitables)
 
 
-async def race(*awaitables: Awaitable[T]) -> T:
+async def race[T](*awaitables: Awaitable[T]) -> T:
     """Run the awaitables in a `TaskScope` until one ends, and return its result or raise its exception.
 
     If several end together, an exception takes precedence, and otherwise the earliest argument.
@@ -460,7 +457,7 @@ async def race(*awaitables: Awaitable[T]) -> T:
     return (await _run_until(asyncio.FIRST_COMPLETED, awaitables))[0]
 
 
-async def _run_until(return_when: str, awaitables: tuple[Awaitable[T], ...]) -> tuple[T, ...]:
+async def _run_until[T](return_when: str, awaitables: tuple[Awaitable[T], ...]) -> tuple[T, ...]:
     async with TaskScope() as scope:
         tasks = [scope.spawn_awaited(work) for work in awaitables]
         done, _ = await asyncio.wait(tasks, return_when=return_when)

@@ -68,7 +68,7 @@ def _run_git(root: Path, *words: str) -> list[str]:
     command = ["git", "--no-optional-locks", "-c", "log.showSignature=false", "-C", str(root), *words]
     try:
         result = subprocess.run(command, capture_output=True, check=True, timeout=GIT_TIMEOUT_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return result.stdout.decode(errors="replace").splitlines()
 

@@ -106,7 +106,7 @@ async def wait_until_all_show(clients: list[CalendarClient], wanted: dict[str, s
         async def shows(calendar: CalendarClient = calendar) -> bool:
             try:
                 return await asyncio.to_thread(calendar.summaries) == wanted
-            except (DAVError, OSError):  # The replica that received the request has just died.
+            except DAVError, OSError:  # The replica that received the request has just died.
                 return False
 
         await eventually(shows, f"{wanted} at {calendar.url}")
@@ -173,7 +173,7 @@ async def test_a_calendar_edited_through_two_replicas(group: list[RealNode], tmp
         # The gateway never retries a conditional write, so the client must retry if it reached the dead node.
         try:
             await asyncio.to_thread(left.edit, "dinner", "Supper")
-        except (DAVError, OSError):
+        except DAVError, OSError:
             return False
         return True
 

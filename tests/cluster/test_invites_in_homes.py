@@ -108,7 +108,7 @@ async def test_three_closed_homes_install_a_release_join_and_run_the_wiki(tmp_pa
 
         lines = [await create_line(homes[0]) for _ in homes[1:]]
         homes[0].renumber()
-        for seen in await asyncio.gather(*map(run_on_terminal, homes[1:], lines)):
+        for seen in await asyncio.gather(*map(run_on_terminal, homes[1:], lines, strict=False)):
             assert f"Trying {SERVER}/latest" in seen and "is running in the group circle" in seen
         assert not any(extract_join_token([line])[-30:] in log.read_text() for line in lines)
         for home in homes:

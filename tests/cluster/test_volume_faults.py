@@ -9,6 +9,7 @@ import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -68,7 +69,8 @@ async def writes_during(cluster: WikiCluster, at: RealNode, what: str) -> AsyncI
         yield
         await cluster.wait_for_more_notes(3)
     times = list(cluster.confirmed.values())[before:]
-    print(f"{what}: {max(map(float.__sub__, times[1:], times)):.1f} s between two confirmations at most")
+    longest_gap_s = max(later - earlier for earlier, later in pairwise(times))
+    print(f"{what}: {longest_gap_s:.1f} s between two confirmations at most")
 
 
 async def wait_for_503(cluster: WikiCluster, at: RealNode, words: str) -> None:

@@ -12,11 +12,9 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from colla.model.errors import CollaError
 
-T = TypeVar("T")
 LIMIT_S = 120.0
 BUSY_SHARE = 0.2
 """The minimum fraction of elapsed time that counts toward a timeout, however busy the machine is."""
@@ -51,11 +49,11 @@ def stalled_s() -> float:
     """
     try:
         return sum(int(file.read_text().partition("total=")[2].split()[0]) for file in PRESSURE) / 1e6
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return time.monotonic()
 
 
-async def eventually(
+async def eventually[T](
     probe: Callable[[], Awaitable[T | None] | T | None],
     what: str = "the condition holds",
     limit_s: float = LIMIT_S,

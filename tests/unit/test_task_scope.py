@@ -95,7 +95,7 @@ async def test_every_result_is_returned_or_closed(ending: str) -> None:
 
 
 async def test_generator_can_be_closed_by_another_task() -> None:
-    async def stream() -> AsyncGenerator[asyncio.Task[object], None]:
+    async def stream() -> AsyncGenerator[asyncio.Task[object]]:
         async with TaskScope() as scope:
             yield scope.spawn_linked(asyncio.Event().wait())
 

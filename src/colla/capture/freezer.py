@@ -12,14 +12,11 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 POLL_INTERVAL_S = 0.0005
 
-Cgroup = TypeVar("Cgroup")
 
-
-class Freezer(Generic[Cgroup]):
+class Freezer[Cgroup]:
     """Suspends processes with the cgroup freezer, or with SIGSTOP where there is no cgroup.
 
     The caller must not use one instance from two threads at once.
@@ -83,7 +80,7 @@ def is_stopped(pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return file.read().rpartition(b") ")[2].startswith(b"T")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -94,6 +91,6 @@ def _is_running(pid: int) -> bool:
             with open(f"/proc/{pid}/task/{thread}/stat", "rb") as file:
                 if file.read().rpartition(b") ")[2][:1] not in b"TtZX":
                     return True
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True  # It was running a moment ago, so the caller must look again.
     return False

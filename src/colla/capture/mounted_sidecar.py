@@ -102,7 +102,7 @@ class NodeAcceptor:
             connection, _ = self._listener.accept()
             try:
                 self._greeted.append((connection, self._greet(connection)))
-            except (ConnectionError, NodeDisconnectedError):
+            except ConnectionError, NodeDisconnectedError:
                 connection.close()
             else:
                 self._announce.send(b"\0")

@@ -449,7 +449,7 @@ def decode(body: bytes) -> CaptureMessage:
     try:
         kind = _KINDS[body[0]]
         values = list(_HEADERS[kind].unpack_from(body)[1:])
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise MalformedMessageError("unknown or truncated capture message") from None
     at = _HEADERS[kind].size
     for index, format_code in enumerate(_FIELDS[kind]):

@@ -117,7 +117,7 @@ def _decode_line(line: bytes) -> ServerMessage:
     try:
         name, *fields = json.loads(line)
         message = _KINDS[name](*fields)
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise MalformedMessageError("unknown or malformed message") from None
     if isinstance(message, TakePoint) and not all(
         isinstance(field, int) and 0 <= field < 1 << 63 for field in fields

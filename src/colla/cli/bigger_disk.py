@@ -29,7 +29,7 @@ def suggest_disk_bytes(directory: Path, contributed_bytes: int) -> int | None:
     """
     try:
         earlier_bytes = int((directory / DISK_SIZE_NAME).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # A node that was restored from its keys has no such file.
     disk = shutil.disk_usage(directory)
     suggested_bytes = disk.free // 2 // GB * GB

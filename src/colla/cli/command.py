@@ -17,7 +17,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 import msgspec
 import typer
@@ -52,8 +52,6 @@ WAIT_S = 60.0
 COMMANDS_WITH_ARGUMENTS = ("run", "exec")
 """The commands whose arguments are a service, and then another program's command line."""
 
-T = TypeVar("T")
-RawValue = TypeVar("RawValue")
 
 GLOBAL_OPTIONS_PANEL = "Global options"
 
@@ -221,7 +219,7 @@ def create_command_group(help_text: str, default: str = "") -> typer.Typer:
     return typer.Typer(cls=cls, help=help_text, no_args_is_help=True, rich_markup_mode="rich")
 
 
-def parse_option(parse: Callable[[RawValue], T], value: RawValue, option: str) -> T:
+def parse_option[RawValue, T](parse: Callable[[RawValue], T], value: RawValue, option: str) -> T:
     """Return `parse(value)`, and report a `ValueError` as an invalid value of the flag `option`.
 
     Raises:
@@ -567,7 +565,7 @@ def read_node_identity(directory: Path) -> ProcessIdentity | None:
     """Return the process that the node of a group directory recorded at its start, which may have ended."""
     try:
         return msgspec.json.decode((directory / IDENTITY_NAME).read_bytes(), type=ProcessIdentity)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

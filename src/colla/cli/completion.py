@@ -53,6 +53,6 @@ def _complete(
 
     try:
         return asyncio.run(fetch_names())
-    except (CollaError, OSError):
+    except CollaError, OSError:
         # An error message would garble the user's prompt. Running the command reports the same problem.
         return []

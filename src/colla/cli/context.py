@@ -14,7 +14,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 import typer
 
@@ -49,8 +48,6 @@ EXIT_CODES = {
 DEBUG_VARIABLE = "COLLA_DEBUG"
 POLL_INTERVAL_S = 0.05
 """The time between two polls of the local node, which responds from memory."""
-
-T = TypeVar("T")
 
 
 class CommandContext:
@@ -150,7 +147,7 @@ def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]])
     except CollaError as error:
         context.out.print_error(error)
         return EXIT_CODES.get(error.code, FAILED)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         from colla.cli.interruption import report_interruption
 
         # The user may press Ctrl-C again, and after SIGHUP there is no terminal to write to.
@@ -161,7 +158,7 @@ def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]])
         # The reader closed the pipe, as `head` does. Redirect stdout so that the flush at exit cannot fail.
         os.dup2(open_descriptor(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return OK
-    except (typer.Exit, typer.BadParameter, typer.Abort):
+    except typer.Exit, typer.BadParameter, typer.Abort:
         raise
     except OSError as error:
         _raise_if_debugging(error)
@@ -185,7 +182,7 @@ def _debug_hint() -> str:
     return f"Run the command again with {DEBUG_VARIABLE}=1 to see the traceback."
 
 
-async def poll_until(
+async def poll_until[T](
     fetch: Callable[[], Awaitable[T]],
     is_done: Callable[[T], bool],
     timeout_s: float,

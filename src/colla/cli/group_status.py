@@ -102,7 +102,7 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
     async def describe_failure(service: ServiceInfo) -> Finding | None:
         try:
             why = await asyncio.wait_for(client.explain_placement(service.name), FAILURE_QUERY_TIMEOUT_S)
-        except (TimeoutError, CollaError):
+        except TimeoutError, CollaError:
             return None  # `status` must stay fast when nodes are unreachable, and already shows those nodes.
         for item in reversed(why.failures):
             if item.version == service.version and item.age_s < RECENT_FAILURE_S and not item.node_specific:

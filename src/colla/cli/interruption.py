@@ -199,5 +199,5 @@ async def _cancel(client: Client, change: ChangeRequest) -> bool | None:
     try:
         async with asyncio.timeout(CANCEL_TIMEOUT_S), Client(client.directory) as fresh:
             return (await fresh.cancel_operation(change.operation)).canceled
-    except (CollaError, TimeoutError):
+    except CollaError, TimeoutError:
         return None  # The node has stopped or hangs.

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -29,7 +29,6 @@ from colla.model.errors import CollaError
 from colla.tasks import spawn_awaited
 
 PROGRESS_INTERVAL_S = 0.2
-T = TypeVar("T")
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The object name, such as photos/2026.")]
 ReplaceOption = Annotated[
@@ -335,7 +334,7 @@ def _format_check_result(corrupt: int) -> str:
     return f"{corrupt} corrupt. Run `colla doctor` to see what is affected and whether it was repaired."
 
 
-async def _run_with_progress(
+async def _run_with_progress[T](
     context: CommandContext, client: Client, transfer: str, text: str, work: Awaitable[T]
 ) -> T:
     """Await `work` while showing the progress of `transfer`. Cancellation also stops it on the node."""

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, TextIO
 
 import msgspec
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from rich.progress import TaskID
     from rich.text import Text
 
-T = TypeVar("T")
 
 PROGRESS_LINE_INTERVAL_S = 10.0
 """How often a long step prints a line of progress if stderr is not a terminal."""
@@ -278,7 +277,7 @@ class CommandOutput:
         for line in [*more, self.complete_commands(error.hint)] if error.hint else more:
             self._stderr.write_wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
 
-    def print_rows(
+    def print_rows[T](
         self, values: Sequence[T], columns: Sequence[str], format_row: Callable[[T], Sequence[str]]
     ) -> None:
         """Print `values` as JSON with `--json`, and otherwise as a table with one row per value."""

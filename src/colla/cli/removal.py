@@ -210,7 +210,7 @@ async def _plan_departure(
         choice = choose_successor(context, options, successor, apps, yes)
         async with asyncio.timeout(timeout_s if choice == NO_SUCCESSOR else None):
             return choice, await fetch_departure_losses(context, force=force, choice=choice)
-    except (CollaError, TimeoutError):
+    except CollaError, TimeoutError:
         if not force or choice != NO_SUCCESSOR:
             raise
     directory = context.find_group_directory()

@@ -768,7 +768,7 @@ def _read_start_error(errors: Path, code: int) -> CollaError:
 def _choose_member_name(context: CommandContext, *, may_ask: bool) -> str:
     try:
         name = make_valid_name(getpass.getuser(), "member")
-    except (OSError, KeyError):
+    except OSError, KeyError:
         name = "member"
     return ask_member_name(context, "What is your name in the group?", name) if may_ask else name
 

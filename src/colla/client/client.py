@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -204,7 +204,6 @@ from colla.model.volume import Consistency
 from colla.platforms.local_sockets import open_local_connection
 
 UPDATE_ATTEMPTS_MAX = 10
-T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 60.0
 ADD_ENVIRONMENT_TIMEOUT_S = 120.0
@@ -275,7 +274,7 @@ class Client:
             connection.close()
         self._socket = ""
 
-    async def _call(
+    async def _call[T](
         self,
         method: str,
         path: str,
@@ -304,7 +303,7 @@ class Client:
         change.answered = True
         return msgspec.json.decode(raw, type=kind)
 
-    async def _stream_json_lines(
+    async def _stream_json_lines[T](
         self, method: str, path: str, kind: type[T], body: Any = None, *, query: dict[str, str] | None = None
     ) -> AsyncIterator[T]:
         """Send one request and yield each JSON line of the response, until either side ends the stream."""
@@ -318,7 +317,7 @@ class Client:
 
     async def _stream_response(
         self, method: str, path: str, body: Any, query: dict[str, str] | None, operation: str = ""
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Send one request and yield the response body in chunks.
 
         Raises:
@@ -356,7 +355,7 @@ class Client:
                     # The writer holds the same error, which asyncio may print unless somebody collects it.
                     with contextlib.suppress(OSError):
                         await writer.wait_closed()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise _not_running_error() from None
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

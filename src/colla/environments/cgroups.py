@@ -127,7 +127,7 @@ class CgroupManager:
         """
         try:
             own = dict(line.split(":", 2)[1:] for line in proc.read_text().splitlines())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return cls({}, 0)
         if (root / "cgroup.controllers").exists():
             return cls._find_version_2(root, own.get("", "/"))
@@ -377,7 +377,7 @@ def _probe_cgroup(parent: Path, limit: LimitName | None, version: int) -> bool:
             check=False,
         )
         return entered.returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     finally:
         ReplicaCgroup([directory], None, version).remove()

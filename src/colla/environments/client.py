@@ -14,7 +14,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -79,8 +79,6 @@ SHUT_DOWN_GRACE_S: Final = 5.0
 SERVER_EXIT_TIMEOUT_S: Final = 5.0
 """How long the server may take to exit after its replicas have, before it is killed."""
 
-ResponseType = TypeVar("ResponseType", bound=ProtocolStruct)
-LineType = TypeVar("LineType")
 
 _PROGRESS: Final = msgspec.json.Decoder(PrepareProgress)
 _EXEC: Final = msgspec.json.Decoder(ReplicaExecOutput)
@@ -273,7 +271,7 @@ class EnvironmentClient:
         try:
             line = await _read_handshake_line(process)
             handshake = msgspec.json.decode(line, type=EnvironmentHandshake)
-        except (TimeoutError, msgspec.DecodeError, ValueError):
+        except TimeoutError, msgspec.DecodeError, ValueError:
             process.kill()
             output = self._directory.log.read_text(errors="replace").strip()
             log_tail = self._directory.crashes.add(f"the environment {self._kind}", output) or output[-500:]
@@ -340,7 +338,7 @@ class EnvironmentClient:
 
     # --- one call ----------------------------------------------------------------------------------------
 
-    async def _call_once(
+    async def _call_once[ResponseType: ProtocolStruct](
         self,
         name: str,
         response_type: type[ResponseType],
@@ -375,7 +373,7 @@ class EnvironmentClient:
                 f"Update colla and the environment to the same version, and see {self._directory.log}.",
             ) from error
 
-    async def _call(
+    async def _call[ResponseType: ProtocolStruct](
         self, name: str, response_type: type[ResponseType], body: ProtocolStruct | None = None, **more: Any
     ) -> ResponseType:
         """Make a call, retrying once after restarting an unreachable server.
@@ -402,7 +400,7 @@ class EnvironmentClient:
                 "environment_gone", message, f"See {self._directory.log}.", retryable=True
             ) from error
 
-    async def _stream_lines(
+    async def _stream_lines[LineType](
         self,
         name: str,
         decoder: msgspec.json.Decoder[LineType],
@@ -607,7 +605,7 @@ class EnvironmentClient:
                 f"Try again. If it keeps failing, see {self._directory.log}.",
             ) from None
 
-    async def freeze(self, replica: ReplicaId, duration_s: float) -> AsyncGenerator[FreezeStatus, None]:
+    async def freeze(self, replica: ReplicaId, duration_s: float) -> AsyncGenerator[FreezeStatus]:
         """Suspend a replica's processes for `duration_s` seconds, but for at most one second.
 
         This yields one status when all processes are suspended and another when they have resumed. In
@@ -752,7 +750,7 @@ class EnvironmentClient:
         """
         try:
             await self._call_once("health", EnvironmentHealth, timeout_s=timeout_s)
-        except (_ServerUnreachableError, EnvironmentCallError):
+        except _ServerUnreachableError, EnvironmentCallError:
             await asyncio.to_thread(self._directory.kill_all)
             return True
         finally:

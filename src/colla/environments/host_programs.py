@@ -64,7 +64,7 @@ def list_installed_runtimes(*, is_sandboxed: bool) -> InstalledRuntimes:
         if path := find_host_program(name, is_sandboxed=is_sandboxed):
             try:
                 found[name] = _read_version(path, path.stat().st_ctime_ns)
-            except (OSError, subprocess.SubprocessError):
+            except OSError, subprocess.SubprocessError:
                 continue  # A runtime that does not run counts as missing, and the next call tries again.
     return tuple((name, version) for name, version in found.items() if version)
 

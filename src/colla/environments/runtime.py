@@ -405,7 +405,7 @@ def check_artifact(artifact: str) -> Path:
         path = path.resolve(strict=True)
         with os.scandir(path) as entries:
             empty = next(entries, None) is None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise make_error(
             "artifact_missing",
             f"The directory {artifact} does not exist.",

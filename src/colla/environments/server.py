@@ -23,7 +23,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 from aiohttp import web
@@ -820,8 +820,6 @@ TERMINAL_INPUT_WAIT_S: Final = 10.0
 """How long input waits for a command that has left `TERMINAL_INPUTS_MAX` earlier inputs unread."""
 
 HttpResponse = web.StreamResponse
-BodyType = TypeVar("BodyType", bound=ProtocolStruct)
-LineType = TypeVar("LineType", bound=ProtocolStruct)
 
 
 class EnvironmentServer:
@@ -1252,7 +1250,7 @@ def _json(value: ProtocolStruct, status: int = 200) -> web.Response:
     return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
-async def _parse_body(request: web.Request, kind: type[BodyType]) -> BodyType:
+async def _parse_body[BodyType: ProtocolStruct](request: web.Request, kind: type[BodyType]) -> BodyType:
     try:
         return msgspec.json.decode(await request.read() or b"{}", type=kind)
     except msgspec.DecodeError as error:
@@ -1277,7 +1275,9 @@ def _parse_query_number(request: web.Request, name: str, default: float) -> floa
     return number
 
 
-async def _with_keepalives(lines: AsyncIterator[LineType]) -> AsyncIterator[LineType | None]:
+async def _with_keepalives[LineType: ProtocolStruct](
+    lines: AsyncIterator[LineType],
+) -> AsyncIterator[LineType | None]:
     """Yield the lines, and None whenever the next one is slow to arrive, as while an image loads."""
 
     async def next_line() -> LineType | None:

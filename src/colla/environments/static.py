@@ -255,7 +255,7 @@ class StaticSite:
             if not real.is_relative_to(self.root):
                 return None
             found = real.stat()
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return None
         if htaccess.is_denied(self._denied, real.relative_to(self.root).as_posix()):
             return None
@@ -342,7 +342,7 @@ def is_not_modified(request: web.BaseRequest, etag: str, mtime_s: int) -> bool:
     if since := request.headers.get("If-Modified-Since"):
         try:
             return mtime_s <= parsedate_to_datetime(since).timestamp()
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return False
     return False
 

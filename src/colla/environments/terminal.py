@@ -105,7 +105,7 @@ async def _write_inputs(control: socket.socket, inputs: asyncio.Queue[TerminalIn
 async def run_with_input(
     control_socket: Path,
     input_id: str,
-    outputs: AsyncGenerator[ReplicaExecOutput, None],
+    outputs: AsyncGenerator[ReplicaExecOutput],
     inputs: asyncio.Queue[TerminalInput],
 ) -> AsyncIterator[ReplicaExecOutput]:
     """Yield an empty chunk and then `outputs`, which starts a command whose standard input is `input_id`.

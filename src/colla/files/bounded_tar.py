@@ -1,7 +1,7 @@
 """A guard for reading untrusted tar archives with `tarfile`.
 
-`tarfile` reads an extended header of any size into memory. Before Python 3.11.10 and 3.12.6, it also parses
-pax headers with regular expressions that take quadratic time (CVE-2024-6232).
+`tarfile` reads an extended header of any size into memory. It also takes a malformed pax header for the end
+of the archive, and so would silently omit the files after it.
 """
 
 from __future__ import annotations

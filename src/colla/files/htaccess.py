@@ -100,7 +100,6 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
             elif entry.is_symlink():
                 links.append(prefix + entry.name)
     direct = frozenset(denied)
-    # Before Python 3.13, `Path.resolve` raises an error for a loop of links.
     targets = {link: os.path.relpath(os.path.realpath(root / link), root) for link in links}
     denied += [link for link, target in targets.items() if is_denied(direct, target)]
     return denied, dict(sorted(ignored.items()))
@@ -171,7 +170,7 @@ def _compile(scope: str) -> _NameMatcher:
     try:
         # PCRE allows this flag anywhere in a pattern, and Python only at its start.
         return re.compile(pattern.replace("(?i)", ""), re.IGNORECASE if "(?i)" in pattern else 0).search
-    except (re.error, OverflowError, RecursionError, ValueError):
+    except re.error, OverflowError, RecursionError, ValueError:
         return bool
 
 

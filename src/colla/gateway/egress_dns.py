@@ -76,7 +76,7 @@ async def serve_dns(
                 return
             query = dns.message.from_wire(wire, question_only=True)
             response = dns.message.make_response(query, recursion_available=True)
-        except (TimeoutError, asyncio.IncompleteReadError, dns.exception.DNSException):
+        except TimeoutError, asyncio.IncompleteReadError, dns.exception.DNSException:
             return
         if query.opcode() != dns.opcode.QUERY:
             response.set_rcode(dns.rcode.NOTIMP)
@@ -86,7 +86,7 @@ async def serve_dns(
             try:
                 async with asyncio.timeout(LOOKUP_S_MAX):
                     await _resolve(response, own_hosts(), threads)
-            except (OSError, UnicodeError, dns.exception.DNSException):
+            except OSError, UnicodeError, dns.exception.DNSException:
                 response.set_rcode(dns.rcode.SERVFAIL)
         writer.write(response.to_wire(max_size=0xFFFF, prepend_length=True, want_shuffle=False))
         await writer.drain()

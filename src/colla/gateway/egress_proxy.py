@@ -156,7 +156,7 @@ async def _receive_head(reader: asyncio.StreamReader) -> bytes:
     try:
         async with asyncio.timeout(HEAD_S_MAX):
             return await reader.readuntil(HEAD_END)
-    except (TimeoutError, asyncio.LimitOverrunError, asyncio.IncompleteReadError):
+    except TimeoutError, asyncio.LimitOverrunError, asyncio.IncompleteReadError:
         raise EgressRejectedError("400 Bad Request", "The request head is incomplete or too long.") from None
 
 

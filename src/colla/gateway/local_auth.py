@@ -72,7 +72,7 @@ def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | N
     try:
         return _query_sock_diag(socket.IPPROTO_TCP, end, other)
     # sock_diag exists only on Linux, and not in every kernel.
-    except (OSError, AttributeError, struct.error):
+    except OSError, AttributeError, struct.error:
         return _search_proc_tables(end, other)
 
 

@@ -120,7 +120,7 @@ class SimpleRequestParser:
                 if request.body_bytes:
                     self._parser.feed_data(data[head_bytes:])
                 return request
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             request = None
         self._parser = httptools.HttpRequestParser(self)  # The old one may not be at the start of a message.
         return request

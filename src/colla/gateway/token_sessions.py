@@ -46,5 +46,5 @@ def read_session(key: bytes, session: str) -> bytes:
     encrypted = decode_cookie(session.removeprefix(SESSION_PREFIX))
     try:
         return ChaCha20Poly1305(key).decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], None)
-    except (ValueError, InvalidTag):
+    except ValueError, InvalidTag:
         return b""

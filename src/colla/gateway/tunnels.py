@@ -396,7 +396,7 @@ async def _refuse(stream: ByteStream, code: TunnelErrorCode) -> None:
         async with asyncio.timeout(HEADER_TIMEOUT_S):
             while await stream.read(HEADER_BYTES_MAX):
                 pass
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         pass
     finally:
         await stream.abort()

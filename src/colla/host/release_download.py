@@ -170,6 +170,6 @@ def _is_signed(message: bytes, armored: bytes) -> bool:
         blob = base64.b64decode(b"".join(armored.strip().splitlines()[1:-1]), validate=True)
         signed = b"SSHSIG" + context + encode(hashlib.sha512(message).digest())
         Ed25519PublicKey.from_public_bytes(key[-32:]).verify(blob[-64:], signed)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return blob == b"SSHSIG\0\0\0\1" + encode(key) + context + encode(encode(b"ssh-ed25519", blob[-64:]))

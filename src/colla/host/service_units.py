@@ -196,7 +196,7 @@ def read_unit_command(path: Path) -> list[str]:
     try:
         found = re.search(r"^ExecStart=(.*)$", path.read_text("utf-8", "surrogateescape"), re.MULTILINE)
         return shlex.split(found[1].replace("%%", "%").replace("$$", "$")) if found else []
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

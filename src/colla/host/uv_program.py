@@ -15,6 +15,6 @@ def find_uv() -> str | None:
     """Return the path of uv from its Python package, else from the `PATH`, or None if it is not installed."""
     try:
         found: str = importlib.import_module("uv").find_uv_bin()
-    except (ImportError, AttributeError, FileNotFoundError):
+    except ImportError, AttributeError, FileNotFoundError:
         return shutil.which("uv")
     return found

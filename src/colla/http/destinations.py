@@ -148,7 +148,7 @@ def is_internal_host(authority: str, *, if_unknown: bool = False) -> bool:
         host = urlsplit(f"//{authority}").hostname or ""
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         site = list_local_networks()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return if_unknown or not may_be_public_name(host) or is_ip_address(host)
     return not all(is_external_address(str(address[0]), site) for *_, address in found)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -20,7 +20,6 @@ from colla.model.errors import DECODE_ERRORS
 
 FALLBACK_KEY: Final = "fallback"
 
-T = TypeVar("T")
 _Repair = Callable[[Any], Any]
 """Takes an untyped value, and returns it with the fallback in place of each unknown code."""
 
@@ -40,7 +39,7 @@ def is_unknown_value(error: Exception) -> bool:
     return isinstance(error, msgspec.ValidationError) and str(error).startswith(prefixes)
 
 
-def decode_with_fallbacks(decoder: msgspec.msgpack.Decoder[T], encoded: bytes | msgspec.Raw) -> T:
+def decode_with_fallbacks[T](decoder: msgspec.msgpack.Decoder[T], encoded: bytes | msgspec.Raw) -> T:
     """Decode a value that another version may have written. Raises the same errors as `decoder`."""
     try:
         return decoder.decode(encoded)

@@ -35,7 +35,6 @@ from colla.model.service import (
     SecretText,
     SignedSpecification,
     Specification,
-    SpecificationT,
 )
 
 SECRET_NAME: Final = "COLLA_VARIABLES"
@@ -63,7 +62,9 @@ class SaltedValue(NamedTuple):
         return base64.urlsafe_b64encode(digest(encode_canonical((self.salt, self.text)))[:TAG_BYTES]).decode()
 
 
-def map_values(specification: SpecificationT, change: Callable[[str], str]) -> SpecificationT:
+def map_values[SpecificationT: Specification](
+    specification: SpecificationT, change: Callable[[str], str]
+) -> SpecificationT:
     """Return `specification` with `change` applied to each text that is stored encrypted."""
 
     def change_env(env: dict[str, str]) -> dict[str, str]:

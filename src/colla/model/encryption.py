@@ -131,7 +131,7 @@ class DecryptionKey:
         """
         try:
             return _SUITE.decrypt(wrapped, self._key, info=info)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise DecryptionError("it is not encrypted for this key, or it is truncated") from None
 
     def __repr__(self) -> str:

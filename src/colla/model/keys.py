@@ -44,6 +44,6 @@ def verify(public: bytes, message: bytes, signature: bytes) -> bool:
     """
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

@@ -12,10 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 RESULTS_MAX = 32_768
 """The most results that one function caches. A full cache is cleared completely."""
@@ -29,7 +26,7 @@ def enable_memoization() -> None:
     _enabled = True
 
 
-def memoized(function: Callable[P, T]) -> Callable[P, T]:
+def memoized[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a pure function so that its results are cached, once `enable_memoization` has been called.
 
     Only simulations enable it, because their many nodes repeat the same work in one process. Exceptions and
@@ -38,7 +35,7 @@ def memoized(function: Callable[P, T]) -> Callable[P, T]:
     return memoized_with_limit(RESULTS_MAX)(function)
 
 
-def memoized_with_limit(results_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def memoized_with_limit[**P, T](results_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator like `memoized` that caches at most `results_max` results, for large values."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

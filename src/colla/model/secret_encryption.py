@@ -62,7 +62,7 @@ def decrypt_value(secret: EncryptedSecret, content_key: bytes | None) -> SecretT
         return None
     try:
         return SecretText(ContentCipher(content_key).decrypt(0, True, secret.ciphertext).decode())
-    except (DecryptionError, ValueError):
+    except DecryptionError, ValueError:
         return None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -530,9 +530,6 @@ class Specification(msgspec.Struct, frozen=True):
         """Whether a volume path is the deployed directory of a program, or lies in it."""
         paths = self.volume.paths if self.volume and self.environment != "container" else ()
         return any(f"{path}/".startswith("/app/") for path in paths)
-
-
-SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
 class WrappedKey(msgspec.Struct, frozen=True, array_like=True):

@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from colla.model.errors import CollaError
-from colla.model.service import PORTS_MAX, ContainerPort, Specification, SpecificationT
+from colla.model.service import PORTS_MAX, ContainerPort, Specification
 
 SINGLE_CONTAINER_NAME: Final = "app"
 """The name that stands for the program or image of a service that is not a pod."""
@@ -110,7 +110,9 @@ def list_public_ports(specification: Specification) -> list[ContainerPort]:
     return [port for port in ports if port.protocol != "http" and port in public]
 
 
-def keep_opened_ports(restored: SpecificationT, current: Specification) -> SpecificationT:
+def keep_opened_ports[SpecificationT: Specification](
+    restored: SpecificationT, current: Specification
+) -> SpecificationT:
     """Return an earlier version with the ports opened that are open in `current`, as far as it has them."""
     opened = replace(restored, expose=current.expose, public_ports=current.public_ports)
     return replace(
@@ -120,7 +122,7 @@ def keep_opened_ports(restored: SpecificationT, current: Specification) -> Speci
     )
 
 
-def make_ports_private(specification: SpecificationT) -> SpecificationT:
+def make_ports_private[SpecificationT: Specification](specification: SpecificationT) -> SpecificationT:
     """Return `specification` with its public ports open only to the audience."""
     expose = tuple(dict.fromkeys((*specification.expose, *specification.public_ports)))
     return replace(specification, expose=expose, public_ports=())

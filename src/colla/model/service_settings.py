@@ -13,7 +13,7 @@ egress entry of `uses`, `replicas`, and `secret.NAME`. `service_variables` adds 
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -28,7 +28,6 @@ from colla.model.service import (
     SettingOrigins,
     SignedSpecification,
     Specification,
-    SpecificationT,
     VolumeSpec,
 )
 from colla.model.service_ports import make_ports_private
@@ -73,8 +72,6 @@ UNRECORDED_FLAGS: Final = (
     "volume.max_size_bytes", "volume.replicas",
 )  # fmt: skip
 """The settings, besides variables, that may have come from a flag or a command if no origins are recorded."""
-
-ValueT = TypeVar("ValueT")
 
 
 class ServiceSettings(msgspec.Struct, frozen=True):
@@ -137,7 +134,9 @@ def list_settings(specification: Specification) -> dict[str, Any]:
 DEFAULT_SETTINGS: Final = list_settings(Specification("", "", volume=VolumeSpec()))
 
 
-def with_setting(specification: SpecificationT, path: str, value: Any) -> SpecificationT:
+def with_setting[SpecificationT: Specification](
+    specification: SpecificationT, path: str, value: Any
+) -> SpecificationT:
     """Return `specification` with one setting replaced. A volume's setting is ignored without a volume."""
     if path == "internet":
         if value == specification.needs_egress:
@@ -235,7 +234,9 @@ def list_kept(
     ]
 
 
-def keep_settings(current: Specification, requested: SpecificationT, kept: Collection[str]) -> SpecificationT:
+def keep_settings[SpecificationT: Specification](
+    current: Specification, requested: SpecificationT, kept: Collection[str]
+) -> SpecificationT:
     """Return `requested` with the values that `current` has for the settings `kept`."""
     have = list_settings(current)
     variables = list_variables(current)
@@ -249,7 +250,7 @@ def keep_settings(current: Specification, requested: SpecificationT, kept: Colle
     return requested
 
 
-def merge_setting(
+def merge_setting[ValueT](
     current: tuple[ValueT, str], requested: tuple[ValueT | None, str], default: ValueT, *, unset: bool
 ) -> tuple[ValueT, str]:
     """Apply the rule to the number of replicas or to the allowed nodes, which have records of their own.
@@ -356,7 +357,7 @@ def keep_restrictions(earlier: SignedSpecification, current: SignedSpecification
     )
 
 
-def close_until_setup(specification: SpecificationT) -> SpecificationT:
+def close_until_setup[SpecificationT: Specification](specification: SpecificationT) -> SpecificationT:
     """Return a version that admits no stranger: in `setup`, or private if it cannot have its own login."""
     if find_own_login_obstacle(specification):
         return replace(make_ports_private(specification), public=False)

@@ -12,7 +12,7 @@ not in its Compose file. The specification holds only a placeholder.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,8 +22,6 @@ from colla.model.service import SECRET_PLACEHOLDER, Specification
 ENV_PREFIX: Final = "env."
 POD_SECRET_PREFIX: Final = "ENV_SET_"
 """Starts the names of the secrets that hold the values which `colla env set` gave to a pod."""
-
-SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
 class VariableKey(NamedTuple):
@@ -62,7 +60,9 @@ def parse_variable_path(specification: Specification, path: str) -> VariableKey 
     return None
 
 
-def with_variable(specification: SpecificationT, key: VariableKey, value: str | None) -> SpecificationT:
+def with_variable[SpecificationT: Specification](
+    specification: SpecificationT, key: VariableKey, value: str | None
+) -> SpecificationT:
     """Return `specification` with one variable set, or removed if `value` is None.
 
     A variable of a container that does not exist is ignored. The secret that a pod's variable has for itself

@@ -171,7 +171,7 @@ class VolumeLayout:
             parts = path.split("/")
             if is_relative:
                 yield literal + path
-            elif container in containers and all(map(fnmatchcase, names, parts)):
+            elif container in containers and all(map(fnmatchcase, names, parts, strict=False)):
                 yield "/".join([literal, *parts[len(names) :]])
 
     def _list_mounts(self) -> Iterator[tuple[str, str, str]]:

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -170,9 +170,6 @@ class ClosablePart(Protocol):
     async def close(self) -> None: ...
 
 
-Part = TypeVar("Part", bound=ClosablePart)
-
-
 @dataclass(frozen=True)
 class DaemonResources:
     """What a node must read, lock or bind before it can construct its parts."""
@@ -223,7 +220,7 @@ class DaemonBase:
         self._tasks = BackgroundTasks()
         self._stack = stack
 
-    def _own(self, part: Part) -> Part:
+    def _own[Part: ClosablePart](self, part: Part) -> Part:
         """Return `part`, which the node will close before all parts that it already owns."""
         self._stack.push_async_callback(part.close)
         return part

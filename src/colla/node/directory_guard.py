@@ -58,7 +58,7 @@ class DirectoryGuard:
         try:
             if os.path.samestat(self._lock.stat(), self._locked):
                 return
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except OSError:
             return  # A failing disk proves no move, and the writes report it.

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 from colla.platforms.files import sync_directory
 from colla.platforms.process_identity import ProcessIdentity
@@ -39,8 +39,6 @@ BUSY_ROUNDS_MAX: Final = 600
 """The most rounds that a process gains by being busy, so that one in an endless loop is found too."""
 STALLED_ROUNDS: Final = 60
 """A disk has stalled if an operation on it gets no further for this many rounds."""
-
-T = TypeVar("T")
 
 
 class ThreadActivity(enum.Enum):
@@ -148,7 +146,7 @@ def _run_queued(queue: SimpleQueue[Callable[[], None] | None]) -> None:
         del operation  # An idle thread must keep neither the last data nor its owner alive.
 
 
-def _settle_unless_canceled(future: asyncio.Future[T], settle: Callable[[], None]) -> None:
+def _settle_unless_canceled[T](future: asyncio.Future[T], settle: Callable[[], None]) -> None:
     if not future.cancelled():
         settle()
 
@@ -170,7 +168,7 @@ class WatchedThread:
         self._sampler = ThreadSampler()
         self._blocked_rounds = 0
 
-    def run(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run[T](self, work: Callable[[], T]) -> Awaitable[T]:
         """Queue `work` behind all earlier operations at once. It is skipped if it is canceled in time."""
         if not self._native_id:
             self._native_id = start_thread(partial(_run_queued, self._queue), self._name).native_id or 0
@@ -179,7 +177,7 @@ class WatchedThread:
         self._queue.put(partial(self._run, work, future))
         return future
 
-    def _run(self, work: Callable[[], T], future: asyncio.Future[T]) -> None:
+    def _run[T](self, work: Callable[[], T], future: asyncio.Future[T]) -> None:
         if future.cancelled():
             return
         self._operation = object()

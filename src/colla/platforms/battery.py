@@ -26,7 +26,7 @@ def has_system_battery() -> bool:
             sources = subprocess.check_output(("/usr/bin/pmset", "-g", "ps"), timeout=PMSET_TIMEOUT_S)
             return b"InternalBattery" in sources
         return any(map(_is_system_battery, POWER_SUPPLIES.iterdir()))
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False  # Containers and virtual machines often have no such interface.
 
 

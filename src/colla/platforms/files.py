@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from colla.platforms import IS_LINUX, IS_WINDOWS
 
@@ -29,7 +29,6 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-T = TypeVar("T")
 
 HAS_MODE_BITS: Final = not IS_WINDOWS
 """Whether files have POSIX permission bits, and so can be executable."""
@@ -173,7 +172,7 @@ def drop_page_cache(descriptor: int) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def retry_while_in_use(change: Callable[[], T], attempts: int = IN_USE_ATTEMPTS) -> T:
+def retry_while_in_use[T](change: Callable[[], T], attempts: int = IN_USE_ATTEMPTS) -> T:
     """Call a function that renames or deletes files, and repeat it on Windows if they are open.
 
     Windows refuses such a change while a reader, a virus scanner or an exiting process has the file open.

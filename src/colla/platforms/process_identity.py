@@ -64,7 +64,7 @@ def read_boot_id() -> str:
     """Return a string that differs after each boot. Outside Linux, it may also change with the clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         import psutil
 
         return str(int(psutil.boot_time()))
@@ -87,7 +87,7 @@ def _read_start_time(pid: int) -> str | None:
     if IS_LINUX:
         try:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             return None
         return fields[19].decode() if fields and not _has_exited(fields) else None
     import psutil

@@ -277,7 +277,7 @@ def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunR
     )
     try:
         body = ast.parse(text).body
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return script if framework in imports else None  # Python's own error will explain the problem best.
     name, asynchronous = _find_app_object(body, framework)
     if not name:

@@ -12,14 +12,12 @@ import pickle
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from colla.crashes import log_crash, print_traceback
 from colla.model.errors import CollaError
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import limit_own_resources, ran_out_of_real_time, was_killed
-
-T = TypeVar("T")
 
 CPU_S_MAX: Final = 30
 MEMORY_BYTES_MAX: Final = 1 << 30
@@ -28,7 +26,7 @@ REAL_TIME_FACTOR: Final = 10
 EXIT_NO_MEMORY: Final = 3
 
 
-def call_with_limits(work: Callable[[], T], subject: str, cpu_s: int = 0) -> T:
+def call_with_limits[T](work: Callable[[], T], subject: str, cpu_s: int = 0) -> T:
     """Call `work` in a new process, and return its result. This blocks, but leaves other threads running.
 
     Args:

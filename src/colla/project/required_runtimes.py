@@ -75,7 +75,7 @@ def _read_field(project: Path, file: str, *keys: str) -> str:
     text = decode_text(_read(project / file, MANIFEST_BYTES_MAX), "replace")
     try:
         value: Any = tomllib.loads(text) if file.endswith(".toml") else json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""  # The file is missing, or the tool that needs it reports the mistake.
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None

@@ -64,7 +64,7 @@ def _read_uv_settings(project: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
             try:
                 table = tomllib.loads(path.read_text("utf-8-sig"))
                 yield path, dict(table if path.name == "uv.toml" else table.get("tool", {}).get("uv", {}))
-            except (OSError, ValueError, TypeError, AttributeError):
+            except OSError, ValueError, TypeError, AttributeError:
                 # uv accepts a newer version of TOML, so it may find any setting there.
                 yield path, dict.fromkeys(_UNSAFE_SETTINGS)
 

@@ -103,7 +103,7 @@ def suggest_volume(specification: Specification, directory: str) -> str:
     try:
         resolved = resolve_volume_path(directory, specification.environment)
         msgspec.convert({"paths": [resolved]}, VolumeSpec)
-    except (CollaError, msgspec.ValidationError):
+    except CollaError, msgspec.ValidationError:
         return f"{directory} cannot be a volume. {format_data_hint(specification)}"
     if is_in_volume(specification, resolved):
         return (

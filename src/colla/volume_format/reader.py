@@ -232,7 +232,7 @@ class StoreReader:
         """Decode a result that begins with `INODE_COLUMNS`."""
         try:
             row = decode_inode_row(*columns[:3])
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             row = None
         if row is None:
             raise self._build_error("an inode does not match its checksum")
@@ -290,7 +290,7 @@ class StoreReader:
         row = NameRow._make(columns[:5])
         try:
             is_intact = compute_name_checksum(row) == columns[5]
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             is_intact = False
         if not is_intact:
             raise self._build_error("a name does not match its checksum")
@@ -352,7 +352,7 @@ class StoreReader:
         row = BlockRow._make(columns[:5])
         try:
             is_intact = compute_block_checksum(inode, row) == columns[5]
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             is_intact = False
         if not is_intact:
             raise self._build_error("a block does not match its checksum")

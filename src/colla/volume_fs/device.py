@@ -157,7 +157,7 @@ class FuseDevice:
         """Answer or park one request. Return False if the file system has been unmounted."""
         try:
             received = self._received[: os.readv(self._device, [self._received])]
-        except (BlockingIOError, FileNotFoundError):  # The caller was killed meanwhile.
+        except BlockingIOError, FileNotFoundError:  # The caller was killed meanwhile.
             return True
         except OSError as error:
             if error.errno != errno.ENODEV:

@@ -194,7 +194,7 @@ def decode_mount_message(body: bytes | memoryview) -> MountMessage:
     try:
         kind = _KINDS[body[0]]
         values = list(_HEADERS[kind].unpack_from(body)[1:])
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise MalformedMessageError("unknown or truncated mount message") from None
     at = _HEADERS[kind].size
     for index, code in enumerate(_FIELDS[kind]):

@@ -96,7 +96,7 @@ class VolumeServer:
         """
         try:
             self._loop(on_control_message)
-        except (CorruptRowError, sqlite3.Error):
+        except CorruptRowError, sqlite3.Error:
             self._request_repair(DAMAGED_ROW)
             raise
         finally:

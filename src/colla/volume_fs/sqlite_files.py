@@ -48,7 +48,7 @@ class TransientFiles:
         try:
             database = self._tree.index.get((link[0], strip_sqlite_suffix(link[1])))
             header = self._contents.read(database, 0, MODE_OFFSET + 1)
-        except (OSError, sqlite3.Error):
+        except OSError, sqlite3.Error:
             return False  # It is always safe to replicate a file.
         return header.startswith(SQLITE_MAGIC) and header.startswith(WAL_MODE, MODE_OFFSET)
 

@@ -79,7 +79,7 @@ async def test_freeze_suspends_program_but_not_shim(method, isolation, bubblewra
     )
 
 
-async def try_freeze(replica: Any) -> tuple[AsyncGenerator[FreezeStatus, None], float] | None:
+async def try_freeze(replica: Any) -> tuple[AsyncGenerator[FreezeStatus], float] | None:
     """Freeze the replica, and return the open call and the time of the request, or None if it was refused."""
     requested_s = time.monotonic()
     freeze = replica.freeze(FreezeRequest(duration_s=FREEZE_S_MAX))

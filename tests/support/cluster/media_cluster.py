@@ -102,7 +102,7 @@ async def destroy_primary_during_uploads(
                 return
             confirmed.append(name)
 
-    uploads = asyncio.gather(*map(upload_forever, UPLOAD_KINDS, rng.sample(cluster.nodes, 3)))
+    uploads = asyncio.gather(*map(upload_forever, UPLOAD_KINDS, rng.sample(cluster.nodes, 3), strict=False))
     try:
         async with cluster.background_writes(others[:1], 0.1):
             enough = len(confirmed) + 2

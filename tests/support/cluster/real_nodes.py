@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import psutil
@@ -31,7 +31,6 @@ from colla.node.storage.group_directory import create_group, prepare_join
 from support.waiting import eventually
 
 NODE_MARKER_ENV = "COLLA_TEST_NODE"
-T = TypeVar("T")
 FAILURE = range(1, 256)
 """The expected exit code of a command that may fail in any way."""
 
@@ -240,7 +239,7 @@ class RealNode:
         """Return a new client for this node's local API."""
         return Client(self.directory)
 
-    async def ask(self, operation: Callable[[Client], Awaitable[T]]) -> T:
+    async def ask[T](self, operation: Callable[[Client], Awaitable[T]]) -> T:
         """Call the given function with a new API client, and return its result."""
         async with self.client() as client:
             return await operation(client)

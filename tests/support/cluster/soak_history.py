@@ -25,13 +25,12 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from colla.node.memory import TRIM_INTERVAL_S
 
-T = TypeVar("T")
 SITES = ("anna", "ben", "carla")
 HEALTHY_S = 60.0
 FAILOVER_S = 30.0
@@ -122,7 +121,7 @@ def encode_notes(text: str) -> dict[str, str | int]:
     return {"shown": f"{sum(1 << note for note in notes):x}", "lines": len(lines)}
 
 
-def group_by(items: Iterable[T], key: Callable[[T], Hashable]) -> dict[Hashable, list[T]]:
+def group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> dict[Hashable, list[T]]:
     groups = defaultdict(list)
     for item in items:
         groups[key(item)].append(item)

@@ -188,7 +188,7 @@ class ShellSession:
             if process.environ().get(SESSION_MARK) == self._mark:
                 return True
             return Path(process.cwd()).is_relative_to(self._directory.name)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return False
 
     def __enter__(self) -> Self:

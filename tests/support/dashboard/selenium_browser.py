@@ -23,7 +23,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from PIL import Image, ImageGrab
@@ -41,7 +40,6 @@ from support.dashboard.dashboard_browser import ACTION_TIMEOUT_MS
 from support.dashboard.file_share_page import WIDTH
 from support.network.namespaces import enter_network
 
-T = TypeVar("T")
 DRIVERS = {"webkit": "WebKitWebDriver", "firefox": str(Path(sys.prefix) / "geckodriver/bin/geckodriver")}
 DRIVER_PORT = 4444
 """Each host has a network namespace of its own, so the port is free."""
@@ -82,7 +80,7 @@ class SeleniumBrowser:
         errors = [line for line in lines if SCRIPT_ERROR.search(line) and line != AUDIO_CLOSED]
         assert not errors, f"Scripts failed: {errors}"
 
-    def wait_until(self, probe: Callable[[], T], what: str) -> T:
+    def wait_until[T](self, probe: Callable[[], T], what: str) -> T:
         """Call `probe` until it returns a true value, and return that value. A script error ends the wait."""
 
         def check(_: object) -> T:

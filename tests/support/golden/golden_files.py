@@ -263,5 +263,5 @@ def preserves(new: Any, old: Any) -> bool:
     if isinstance(old, dict):
         return isinstance(new, dict) and all(key in new and preserves(new[key], old[key]) for key in old)
     if isinstance(old, list):
-        return isinstance(new, list) and len(new) >= len(old) and all(map(preserves, new, old))
+        return isinstance(new, list) and len(new) >= len(old) and all(map(preserves, new, old, strict=False))
     return new == old

@@ -143,7 +143,7 @@ def _read_response(name: str, stream: io.BufferedIOBase) -> tuple[Facts, bool]:
     elif "transfer-encoding" in headers:
         try:
             body = read_chunks(stream)
-        except (ValueError, ConnectionResetError):
+        except ValueError, ConnectionResetError:
             return facts | {"response body": ["truncated"]}, False
         facts["response trailers"] = list(read_fields(stream))
     else:

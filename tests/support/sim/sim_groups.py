@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import Effect, SendToPeer
@@ -14,9 +12,6 @@ from colla.model.ids import NodeId
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup, populate_group
 from sim.host import DEFAULT_CONFIG, HostObserver, SimHost
 from sim.network import BROADBAND, NetworkProfile
-
-E = TypeVar("E", bound=Effect)
-M = TypeVar("M", bound=PeerMessage)
 
 
 def start_sim_group(
@@ -51,11 +46,11 @@ class EffectRecorder(HostObserver):
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         self.effects.append((host.name, effect))
 
-    def get_host(self, kind: type[E]) -> list[tuple[str, E]]:
+    def get_host[E: Effect](self, kind: type[E]) -> list[tuple[str, E]]:
         """Return the recorded effects of one type, as (node name, effect)."""
         return [(name, effect) for name, effect in self.effects if isinstance(effect, kind)]
 
-    def record_outbound(self, *kinds: type[M]) -> list[tuple[str, NodeId, M]]:
+    def record_outbound[M: PeerMessage](self, *kinds: type[M]) -> list[tuple[str, NodeId, M]]:
         """Return the sent messages of these types, as (sender name, receiver, message)."""
         return [
             (name, effect.to, effect.message)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,7 +25,6 @@ from colla.volume_format.changes import InodeChange, PageChange, decode_changes
 from colla.volume_format.rows import MountState
 from colla.volume_fs import protocol as mount
 
-T = TypeVar("T")
 NODES_FULL_TEXT = "the node has no space"
 
 
@@ -53,7 +52,7 @@ class StoreNode:
         self._barrier_count = 0
         self._sidecar_status = self._server_status = capture.CaptureStatus("")
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Run a function on the store's thread."""
         is_there = threading.get_ident() == self._thread_id
         return function() if is_there else self._thread.submit(function).result()
@@ -121,7 +120,7 @@ class StoreNode:
         self._has_sidecar_status.wait()
         return answer.reason if isinstance(answer, capture.FlushBarrierFailed) else ""
 
-    def receive_until(self, kind: type[T]) -> T:
+    def receive_until[T](self, kind: type[T]) -> T:
         """Return the next event of this kind. Raises `ConnectionError` once the sidecar has hung up."""
         while not isinstance(event := self._events.get(), kind):
             if isinstance(event, Exception):

@@ -143,7 +143,7 @@ def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
                 found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
         except PermissionError:
             found[ANY_INODE] = MAPPED
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
     return found
 

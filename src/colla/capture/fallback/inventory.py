@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, count_blocks
@@ -30,8 +30,6 @@ COMPARED_BLOCKS: Final = 1024
 """Two lists of hashes are compared in steps of this many blocks."""
 UNKNOWN_HASH: Final = b"\xff" * HASH_BYTES
 """A block hash that matches no content."""
-
-T = TypeVar("T")
 
 
 def locate_hash(block: int) -> slice:
@@ -127,7 +125,7 @@ def list_with_hashes(entry: FileEntry, hashes: bytes | bytearray) -> Iterator[Ca
         yield BlockHashes(entry.path, bytes(hashes[at : at + DATA_BYTES_MAX]))
 
 
-def diff_inventories(
+def diff_inventories[T](
     current: VolumeInventory, target: VolumeInventory, plan_write: Callable[[bytes, int, int], T]
 ) -> Iterator[PathDeletion | FileEntry | T]:
     """Yield the changes that turn the files listed in `current` into those in `target`, deletions first.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec import Meta
@@ -53,7 +53,6 @@ SENDERS_MAX = 64
 URL_BYTES_MAX = 4096
 REASON_CHARS_MAX = 300
 
-B = TypeVar("B")
 AlertReason = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
 _Keys = Annotated[tuple[WrappedKey, ...], Meta(max_length=SENDERS_MAX)]
 
@@ -173,7 +172,7 @@ def register_alerts(record_set: RecordSet, other_types: BodyTypes) -> None:
     record_set.register(TOPIC_ALERTS, lambda record: None, quota=quota, body_types=body_types)
 
 
-def decode_bodies(records: Sequence[Record], kind: type[B]) -> list[B]:
+def decode_bodies[B](records: Sequence[Record], kind: type[B]) -> list[B]:
     """Return the bodies of the records that are well-formed, in order."""
     bodies = []
     for record in records:

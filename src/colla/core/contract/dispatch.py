@@ -17,18 +17,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from colla.core.contract.codec import PeerMessage, Timer
 from colla.core.contract.events import CoreEvent, CoreRequest, InternalEvent
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 DispatchTable = dict[type, tuple[Callable[..., Any], ...]]
 SINGLE_HANDLER_TYPES = (PeerMessage, Timer, CoreRequest)
 BROADCAST_TYPES = (CoreEvent, InternalEvent)
 
 
-def handles(*kinds: type) -> Callable[[Method], Method]:
+def handles[Method: Callable[..., Any]](*kinds: type) -> Callable[[Method], Method]:
     """Return a decorator that registers a subsystem's method as the handler of the given types."""
 
     def mark(method: Method) -> Method:

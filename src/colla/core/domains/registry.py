@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec import Meta
@@ -65,7 +65,6 @@ ISSUED_MAX = 4
 EXPIRY_MARGIN_S = 3600
 """A certificate counts as expired this long before it is, so that DNS caches forget its gateway in time."""
 
-B = TypeVar("B")
 _Name = Annotated[str, Meta(max_length=DOMAIN_CHARACTERS_MAX)]
 
 
@@ -205,7 +204,7 @@ def register_domains(record_set: RecordSet, quotas: QuotaConfig) -> None:
     record_set.register(TOPIC_DOMAINS, lambda record: None, quota=quota, body_types=body_types)
 
 
-def _decode(records: Sequence[Record], kind: type[B]) -> B | None:
+def _decode[B](records: Sequence[Record], kind: type[B]) -> B | None:
     """Return the body of the current one of `records`, or None if there is none or it is malformed."""
     try:
         return msgspec.msgpack.decode(undominated(records)[0].body, type=kind) if records else None

@@ -330,7 +330,7 @@ def _pack_address(text: str) -> str | bytes:
     host, _, port = text.rpartition(":")
     try:
         packed = ipaddress.ip_address(host.strip("[]")).packed + int(port).to_bytes(2)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return text
     return packed if _unpack_address(packed) == text else text
 

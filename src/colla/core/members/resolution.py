@@ -45,7 +45,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import takewhile
-from typing import NamedTuple, TypeAlias, TypeVar, assert_never
+from typing import NamedTuple, TypeAlias, assert_never
 
 import msgspec
 
@@ -95,7 +95,6 @@ JoinTokenId: TypeAlias = tuple[NodeId, bytes]
 """A join token's author and public key."""
 Seniority: TypeAlias = tuple[int, Stamp, bytes]
 """Smaller is more senior: the depth in the chain of trust (not forgeable downward), then the time."""
-Subject = TypeVar("Subject", bound=bytes)
 
 
 def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
@@ -437,7 +436,9 @@ def _owner(roles: RoleTable, node: NodeId) -> MemberId | None:
     return ownership[1] if ownership is not None else None
 
 
-def _assign_names(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]) -> dict[bytes, str]:
+def _assign_names[Subject: bytes](
+    claims: Mapping[Subject, _NameClaim], gone: Collection[Subject]
+) -> dict[bytes, str]:
     """Assign each subject a unique name.
 
     Honest nodes never request a name that they know is taken, so a conflict is concurrent or malicious. The

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -31,8 +31,6 @@ from colla.model.ids import MemberId
 from colla.model.record import LogName, Record, RecordKey, Stamp
 
 ENTRY_PREFIX = "journal/"
-
-R = TypeVar("R")
 
 
 class JournalUpdate(msgspec.Struct, frozen=True):
@@ -228,7 +226,7 @@ def _parse_position(text: str) -> int | None:
         return None
 
 
-class LongPolls(Generic[R]):
+class LongPolls[R]:
     """A bounded set of long-poll requests that wait for a result or a timeout."""
 
     def __init__(self, config: GroupEventsConfig, outbox: Outbox, timer: Callable[[int], Timer]) -> None:

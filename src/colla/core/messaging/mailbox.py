@@ -738,7 +738,7 @@ def decrypt_envelope(
         try:
             content_key = key.unwrap(wrapped.wrapped, _wrap_context(group, envelope.message, author))
             return _decode_content(ContentCipher(content_key).decrypt(0, True, envelope.ciphertext))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
     return None
 

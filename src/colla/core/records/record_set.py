@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -70,7 +70,6 @@ RESERVE_DIVISOR = 64
 REPORTED_MAX = 256
 """The most quarantined items that are reported to the user."""
 
-T = TypeVar("T")
 
 RecordFault = Literal[
     "other_topic", "too_many_logs", "bad_signature", "over_quota", "invalid_body", "unknown_author"
@@ -858,7 +857,7 @@ class _PendingChanges:
 def _try_read(topic: TopicRecords, record: Record) -> Record | None:
     try:
         return topic.read(record)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 
@@ -1088,7 +1087,7 @@ class RecordQuarantine:
         self._outbox = outbox
         self._reported: dict[tuple[str, bytes], None] = {}
 
-    def try_read(self, description: str, subject: bytes, read: Callable[[], T], default: T) -> T:
+    def try_read[T](self, description: str, subject: bytes, read: Callable[[], T], default: T) -> T:
         """Call `read`, which interprets one item's records, and return its result, or `default` on error.
 
         The exception is reported to the user once per item. If this object has no outbox, it propagates

@@ -77,7 +77,7 @@ def open_keys(
     """Decrypt the result of `seal_keys`. Returns an empty map if it is for another node or is corrupt."""
     try:
         return _keys.decode(key.unwrap(sealed, _keys_info(group, service, node)))
-    except (DecryptionError, msgspec.DecodeError):
+    except DecryptionError, msgspec.DecodeError:
         return {}
 
 

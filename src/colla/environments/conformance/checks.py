@@ -909,7 +909,7 @@ async def run_checks(make: Callable[[Path], EnvironmentUnderTest]) -> AsyncItera
         isolated_checks = [check for check in CHECKS if check.isolated]
         subjects = [make(Path(name) / check.name) for check in isolated_checks]
         # These run concurrently, because they spend most of their time waiting.
-        for outcome in await asyncio.gather(*map(run_isolated, isolated_checks, subjects)):
+        for outcome in await asyncio.gather(*map(run_isolated, isolated_checks, subjects, strict=False)):
             yield outcome
 
 

@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, assert_never
+from typing import Any, Final, assert_never
 
 import aiohttp
 import msgspec
@@ -55,8 +55,6 @@ print("listening soon", flush=True)
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
 """
 """The sample program for environments that run commands. It serves `/` and returns 404 for all else."""
-
-EventType = TypeVar("EventType", bound=ReplicaEventBase)
 
 
 class SampleService(msgspec.Struct, frozen=True):
@@ -198,7 +196,7 @@ class EnvironmentUnderTest:
         """Return the status of all replicas, keyed by replica ID."""
         return {status.replica: status for status in await self.client.list()}
 
-    async def wait_for_event(
+    async def wait_for_event[EventType: ReplicaEventBase](
         self, replica: str, event_type: type[EventType], delay_s: float = 0.0
     ) -> EventType:
         """Wait for and return the replica's first event of the given type, which is due after `delay_s`.
@@ -219,7 +217,7 @@ class EnvironmentUnderTest:
 
         return await self.wait_until(found, f"no {event_type.__name__} of replica {replica}", delay_s)
 
-    async def wait_until(
+    async def wait_until[EventType: ReplicaEventBase](
         self, found: Callable[[], EventType | None], failure_message: str, delay_s: float = 0.0
     ) -> EventType:
         """Call `found` after each event until it returns a value, and return that value.
@@ -261,7 +259,7 @@ class EnvironmentUnderTest:
         """Return whether an HTTP request to the endpoint fails to get a response."""
         try:
             await self.get(endpoint)
-        except (OSError, aiohttp.ClientError):
+        except OSError, aiohttp.ClientError:
             return True
         return False
 

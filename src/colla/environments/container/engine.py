@@ -585,7 +585,7 @@ async def run_command(
     command: tuple[str, ...],
     timeout_s: float,
     env: dict[str, str] | None = None,
-) -> AsyncGenerator[bytes | int, None]:
+) -> AsyncGenerator[bytes | int]:
     """Run a command in a container, and yield chunks of stdout and stderr, then its exit code.
 
     A negative code is a signal. The command is killed after `timeout_s` or when the iterator is closed.
@@ -609,7 +609,7 @@ async def run_command(
 
 async def _run_once(
     engine: ContainerEngine, container: str, command: tuple[str, ...], deadline_s: float, env: Sequence[str]
-) -> AsyncGenerator[bytes | int, None]:
+) -> AsyncGenerator[bytes | int]:
     exec_id = await asyncio.to_thread(engine.create_exec, container, command, env)
     ended = False
     try:
@@ -638,7 +638,7 @@ async def _run_once(
             await kill_exec(engine, container, exec_id)
 
 
-async def _stream_exec_output(url: str, exec_id: str, deadline_s: float) -> AsyncGenerator[bytes | int, None]:
+async def _stream_exec_output(url: str, exec_id: str, deadline_s: float) -> AsyncGenerator[bytes | int]:
     """Start an exec session and yield its output, followed by an exit code only if it could not start.
 
     Raises `TimeoutError` at the monotonic deadline, and `EnvironmentCallError` for engine errors.
@@ -705,7 +705,7 @@ async def open_stream(
 
 async def read_stream_chunks(
     reader: asyncio.StreamReader, multiplexed: bool = True
-) -> AsyncGenerator[tuple[int, bytes], None]:
+) -> AsyncGenerator[tuple[int, bytes]]:
     """Yield a container's output from an attach or exec connection as `(stream, data)`, until it closes.
 
     Stream 1 is stdout and 2 is stderr. Pass `multiplexed=False` for a container with a terminal, whose output

@@ -196,7 +196,7 @@ class PodMounts:
                 try:
                     copy = copy_directory and functools.partial(copy_directory, name)
                     self._seed(path, mount, user, mount_root(name), copy)
-                except (OSError, EnvironmentCallError):
+                except OSError, EnvironmentCallError:
                     shutil.rmtree(path)  # A partial seed would otherwise be persisted forever.
                     raise
 

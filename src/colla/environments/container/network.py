@@ -377,7 +377,7 @@ class PodConnectionLimiter:
             try:
                 if self.open <= self._connections_max:
                     await serve(reader, writer)
-            except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+            except OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
                 # The connection was refused or reset, or the runner is exiting. Aborting tells the peer.
                 writer.transport.abort()
             finally:

@@ -36,7 +36,7 @@ RETRY_PAUSE_S = 0.1
 
 async def run_terminal(
     engine: ContainerEngine, container: str, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
-) -> AsyncGenerator[ReplicaExecOutput, None]:
+) -> AsyncGenerator[ReplicaExecOutput]:
     """Run a command on a new terminal, and yield an empty chunk, its output and finally its exit code.
 
     Closing the iterator kills the command's session.

@@ -217,7 +217,7 @@ class NamespaceClient:
 def _read_body(response: httpx.Response) -> KubernetesObject:
     try:
         return dict(response.json())
-    except (ValueError, TypeError):  # A proxy in front of the API server has responded.
+    except ValueError, TypeError:  # A proxy in front of the API server has responded.
         status = response.status_code
         raise _explain_refusal(f"its response has the status {status}", max(status, 500)) from None
 

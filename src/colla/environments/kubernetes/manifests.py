@@ -90,7 +90,7 @@ def _read_passwd(image: ContainerImage) -> str:
                         file = archive.extractfile(member)
                         return file.read(ACCOUNT_FILE_BYTES_MAX).decode(errors="replace") if file else ""
                     archive.members.clear()  # type: ignore[attr-defined]  # A layer may have millions.
-        except (tarfile.TarError, ValueError, EOFError):
+        except tarfile.TarError, ValueError, EOFError:
             continue  # The cluster's own runtime may support this layer's compression.
     return ""
 

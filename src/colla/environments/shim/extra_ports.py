@@ -85,7 +85,7 @@ class ExtraPortConnection:
                 self.send_datagrams()
         except BlockingIOError:
             pass
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.release()
             self.client.close()
 

@@ -802,7 +802,7 @@ class ShimControlRequest:
         elif not begun and self.request_bytes.endswith(b"\n"):
             try:
                 self.begin(json.loads(self.request_bytes))
-            except (ValueError, KeyError, TypeError, OSError):
+            except ValueError, KeyError, TypeError, OSError:
                 self.close()
 
     def on_terminal_ready(self, terminal: TerminalRelay) -> None:

@@ -260,7 +260,7 @@ def _request(job: DeliveryJob, kind: str) -> tuple[str, Callable[[], bool]]:
     method, body_or_none = ("GET", None) if job.severity == "heartbeat" else ("POST", body)
     try:
         requests.Request(method, job.url.text).prepare()
-    except (requests.RequestException, ValueError):
+    except requests.RequestException, ValueError:
         raise DeliveryUrlError("it is not a valid http:// or https:// address") from None
 
     def send() -> bool:

@@ -26,7 +26,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, Protocol, get_args, get_origin, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -87,9 +87,6 @@ from colla.tasks import NamedLocks, TaskFailureLog, TaskScope, describe_error, f
 
 log = logging.getLogger(__name__)
 
-B = TypeVar("B")
-A = TypeVar("A")
-H = TypeVar("H", bound=Callable[..., Any])
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 DashboardAccess = Literal["read", "write", "local"] | None
 """The permission that a dashboard session needs to call a route. With None, no session may call it.
@@ -271,7 +268,7 @@ class ApiContext:
 
 
 @dataclass(frozen=True)
-class ApiCall(ApiContext, Generic[B]):
+class ApiCall[B](ApiContext):
     """One API request: the node that serves it, the decoded body or query, and the path parameters."""
 
     body: B
@@ -297,7 +294,7 @@ def parse_object_id(text: str) -> ObjectId:
 
 
 @dataclass(frozen=True)
-class ApiRoute(Generic[B, A]):
+class ApiRoute[B, A]:
     """One endpoint of the node's local HTTP API.
 
     Attributes:
@@ -312,7 +309,7 @@ class ApiRoute(Generic[B, A]):
     method: str
     path: str
     summary: str
-    handler: Callable[[ApiCall[B]], Awaitable[A] | AsyncGenerator[A, None]]
+    handler: Callable[[ApiCall[B]], Awaitable[A] | AsyncGenerator[A]]
     response_type: type[A]
     request_type: type[B] | None = None
     errors: tuple[str, ...] = ()
@@ -336,19 +333,25 @@ class RouteTable(list[ApiRoute[Any, Any]]):
     and response types. The decorators' arguments become the `ApiRoute` attributes of the same names.
     """
 
-    def get(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+    def get[H: Callable[..., Any]](
+        self, path: str, *errors: str, dashboard: DashboardAccess = None
+    ) -> Callable[[H], H]:
         """Return a decorator that adds a function as the handler of GET requests for `path`."""
         return self._make_decorator("GET", path, errors, dashboard)
 
-    def post(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+    def post[H: Callable[..., Any]](
+        self, path: str, *errors: str, dashboard: DashboardAccess = None
+    ) -> Callable[[H], H]:
         """Return a decorator that adds a function as the handler of POST requests for `path`."""
         return self._make_decorator("POST", path, errors, dashboard)
 
-    def delete(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+    def delete[H: Callable[..., Any]](
+        self, path: str, *errors: str, dashboard: DashboardAccess = None
+    ) -> Callable[[H], H]:
         """Return a decorator that adds a function as the handler of DELETE requests for `path`."""
         return self._make_decorator("DELETE", path, errors, dashboard)
 
-    def _make_decorator(
+    def _make_decorator[H: Callable[..., Any]](
         self, method: str, path: str, errors: tuple[str, ...], dashboard: DashboardAccess
     ) -> Callable[[H], H]:
         def add(handler: H) -> H:
@@ -518,7 +521,7 @@ async def _parse_request(route: ApiRoute[Any, Any], request: web.BaseRequest) ->
     return msgspec.json.decode(await request.read() or b"{}", type=route.request_type)
 
 
-async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any, None]) -> web.StreamResponse:
+async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any]) -> web.StreamResponse:
     """Send `values` as NDJSON until they end or the client disconnects.
 
     An error within `EARLY_ERROR_WAIT_S` is raised, so that it becomes a normal error response.
@@ -543,7 +546,7 @@ async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any,
 
 
 async def _write_stream(
-    response: web.StreamResponse, values: AsyncGenerator[Any, None], headers_sent: asyncio.Event
+    response: web.StreamResponse, values: AsyncGenerator[Any], headers_sent: asyncio.Event
 ) -> None:
     # After a failed write, the handler would otherwise keep its locks until the next garbage collection.
     async with contextlib.aclosing(values):

@@ -99,7 +99,7 @@ def serve_terminals(node: NodeComponents) -> None:
 
 async def open_terminal(
     node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
-) -> AsyncGenerator[TerminalFrame, None]:
+) -> AsyncGenerator[TerminalFrame]:
     """Start a shell in the replica on `target`, pass `inputs` to it and yield its output.
 
     The shell ends when `inputs` does. A failure is reported as the last frame.
@@ -177,7 +177,7 @@ async def _wait_replicated(node: NodeComponents, service: ServiceId, replica: Re
 
 async def _run(
     node: NodeComponents, caller: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
-) -> AsyncGenerator[TerminalFrame, None]:
+) -> AsyncGenerator[TerminalFrame]:
     """Run a shell in the local replica for `caller`, and yield its frames.
 
     The session is a separate task, so that it still checks the permission while the caller reads nothing.

@@ -23,7 +23,7 @@ import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -47,8 +47,6 @@ MANIFEST = "service.json"
 MEMBERS = (VOLUME, ENTRIES, PROGRAM, MANIFEST)
 LINE_BYTES_MAX: Final = 1 << 20
 """The limit on one line of `entries.jsonl`."""
-
-T = TypeVar("T")
 
 
 class BackupManifest(msgspec.Struct, frozen=True):
@@ -128,7 +126,7 @@ class BackupTree:
         self.files = files
         self._canceled = threading.Event()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread. After a cancellation, wait for the thread, which still needs the lock."""
         running = spawn_awaited(asyncio.to_thread(work))
         try:

@@ -167,7 +167,7 @@ class CommittedStateReader:
 
     async def _send_changes(
         self, caller: NodeId, request: VolumeRequest, chunks: AsyncIterator[bytes]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         existing = await _receive_inventory(chunks)
         status = await self.wait_for_primary(self._require_service(request))
         async with self._pin(status) as view, contextlib.aclosing(_encode_changes(view, existing)) as changes:
@@ -175,7 +175,7 @@ class CommittedStateReader:
                 yield chunk
 
 
-async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGenerator[bytes, None]:
+async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGenerator[bytes]:
     omitted = LongPaths()
     listing = VolumeListing(view.volume_replica, view.version, omitted)
     try:

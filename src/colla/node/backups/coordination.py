@@ -100,7 +100,7 @@ class BackupCoordinator:
         if caller not in self._store.list_own_nodes():
             raise CollaError("not_allowed", "Only the nodes of one member coordinate their backups.")
 
-    async def _serve_lock(self, caller: NodeId, name: str) -> AsyncGenerator[bool, None]:
+    async def _serve_lock(self, caller: NodeId, name: str) -> AsyncGenerator[bool]:
         async with self._locks[name]:
             yield True
             await asyncio.Event().wait()

@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Annotated, Final, ParamSpec, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -64,8 +64,6 @@ CLOCK_RETRY_S = 60.0
 CLOCK_OFFSET_S_MAX: Final = 86400.0
 """How far this node's clock may differ from the others' while it dates or destroys deleted files."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 HostedFileSize = Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
 
 
@@ -148,7 +146,7 @@ class BackupHost:
     def _count_bytes(self) -> Counter[MemberId]:
         return Counter(self.store.used_bytes.copy()) + self._reserved_bytes
 
-    async def call_store(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call_store[**P, T](self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a method of `store` on its thread, and report the usage afterward."""
         try:
             with translate_disk_errors(self.store.directory):
@@ -271,12 +269,12 @@ class BackupHost:
         await self.call_store(self.store.delete, self._get_owner(caller), file, time.time_ns())
         return True
 
-    async def _list_files(self, caller: NodeId, file: HostedFile) -> AsyncGenerator[HostedFileListing, None]:
+    async def _list_files(self, caller: NodeId, file: HostedFile) -> AsyncGenerator[HostedFileListing]:
         files = await self.call_store(self.store.list_files, self._get_owner(caller), file.kind)
         for first in range(0, len(files), LISTED_PER_RESPONSE):
             yield HostedFileListing(files[first : first + LISTED_PER_RESPONSE])
 
-    async def _read_file(self, caller: NodeId, file: HostedFileRange) -> AsyncGenerator[int | bytes, None]:
+    async def _read_file(self, caller: NodeId, file: HostedFileRange) -> AsyncGenerator[int | bytes]:
         path = self.store.get_path(self._get_owner(caller), file)
         left_bytes = file.length
         with translate_disk_errors(path):

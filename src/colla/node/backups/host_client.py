@@ -67,7 +67,7 @@ def _has_bounded_cost(key_file: bytes) -> bool:
     try:
         fields = json.loads(key_file, object_pairs_hook=tuple)
         return all(value <= SCRYPT_MAX[name.lower()] for name, value in fields if name.lower() in SCRYPT_MAX)
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         return False
 
 

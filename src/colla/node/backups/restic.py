@@ -593,5 +593,5 @@ def _count_moved_bytes(pid: int, before: int) -> int:
     try:
         counters = psutil.Process(pid).io_counters()
         return int(counters.read_chars + counters.write_chars)
-    except (psutil.Error, AttributeError):
+    except psutil.Error, AttributeError:
         return before + STALL_BYTES

@@ -87,7 +87,7 @@ def _is_inert_svg(content: bytes) -> bool:
     parser.ProcessingInstructionHandler = lambda target, _: refuse() if target == "xml-stylesheet" else None
     try:
         parser.Parse(content, True)
-    except (expat.ExpatError, ValueError, LookupError):  # An unknown encoding raises `LookupError`.
+    except expat.ExpatError, ValueError, LookupError:  # An unknown encoding raises `LookupError`.
         return False
     return elements[0] == "svg"
 

@@ -79,7 +79,7 @@ async def send_snapshot(node: NodeComponents, request: web.BaseRequest) -> web.S
 
 async def _read_snapshot_path(
     node: NodeComponents, holder: NodeId, ref: SnapshotRef, path: bytes
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     async with open_path(node, holder, ref, path) as (top, tree):
         if top.kind == DIRECTORY:
             async with contextlib.aclosing(stream_zip(tree)) as pieces:
@@ -90,7 +90,7 @@ async def _read_snapshot_path(
                 yield b"".join(item for item in batch if isinstance(item, bytes))
 
 
-async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes, None]) -> web.StreamResponse:
+async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:
     response = web.StreamResponse(headers=DOWNLOAD_HEADERS)
     async with contextlib.aclosing(pieces):
         first = await anext(pieces, b"")
@@ -99,19 +99,19 @@ async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes, N
             await response.write(first)
             async for piece in pieces:
                 await response.write(piece)
-        except (CollaError, ConnectionError):
+        except CollaError, ConnectionError:
             response.force_close()
             if request.transport is not None:
                 request.transport.abort()
     return response
 
 
-async def _read_file(node: NodeComponents, name: str) -> AsyncGenerator[bytes, None]:
+async def _read_file(node: NodeComponents, name: str) -> AsyncGenerator[bytes]:
     async for piece in node.files.read(name, NO_OBJECT):
         yield piece
 
 
-async def _read_directory(node: NodeComponents, name: str) -> AsyncGenerator[bytes, None]:
+async def _read_directory(node: NodeComponents, name: str) -> AsyncGenerator[bytes]:
     # The first upload after a start deletes what a crash has left in this directory.
     parent = node.directory / UPLOADS_DIRECTORY
     with translate_disk_errors(parent):

@@ -161,7 +161,7 @@ class AcmeSession:
             return None
         try:
             body = messages.Order.from_json(self._post(self._job.order_url).json())
-        except (messages.Error, errors.ClientError):
+        except messages.Error, errors.ClientError:
             if self.wait_s:
                 raise
             return None  # The authority has forgotten the order.
@@ -177,7 +177,7 @@ class AcmeSession:
             replaces = client._renewal_info_path_component(old)
         try:
             response = self._post(url, _ReplacingOrder(identifiers=identifiers, replaces=replaces))
-        except (messages.Error, errors.ConflictError):
+        except messages.Error, errors.ConflictError:
             if replaces is None or self.wait_s:
                 raise
             # The authority considers the certificate replaced already, or does not know it.

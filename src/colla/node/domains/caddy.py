@@ -354,7 +354,7 @@ class CaddyProcess:
             ):
                 if response.status != 200:
                     raise self._describe_failure((await response.content.read(500)).decode(errors="replace"))
-        except (OSError, aiohttp.ClientError):
+        except OSError, aiohttp.ClientError:
             raise self._describe_failure("it does not respond") from None
 
     async def _read_log(self, stream: asyncio.StreamReader) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -20,7 +19,6 @@ from colla.model.errors import DECODE_ERRORS
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 ACCOUNT_KEY_NAME = "account.key"
 REVOCATIONS_NAME = "revocations.json"
@@ -72,7 +70,7 @@ def generate_key_pem() -> str:
     return ec.generate_private_key(ec.SECP256R1()).private_bytes(*encoding).decode()
 
 
-def _read_json(path: Path, kind: type[T]) -> T | None:
+def _read_json[T](path: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
@@ -104,7 +102,7 @@ class CertificateStore:
         with translate_disk_errors(path):
             try:
                 load_pem_private_key(path.read_bytes(), None)
-            except (FileNotFoundError, ValueError):
+            except FileNotFoundError, ValueError:
                 await self._write(path, generate_key_pem().encode())
             return path.read_text()
 

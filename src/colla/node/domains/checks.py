@@ -518,7 +518,7 @@ async def _check_delegation(domain: GroupDomain) -> Finding:
     try:
         async with asyncio.timeout(2 * DNS_TIMEOUT_S):
             zone = await dns.asyncresolver.zone_for_name(domain.name, resolver=dns.asyncresolver.Resolver())
-    except (dns.exception.DNSException, TimeoutError):
+    except dns.exception.DNSException, TimeoutError:
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
         return Finding("problem", kinds.DELEGATION.code, f"No name server answers for {domain.name}.", hint)
     if "." not in (name := zone.to_text(omit_final_dot=True).strip(".")):
@@ -539,7 +539,7 @@ async def _resolve_hosts(hosts: Sequence[str]) -> dict[str, list[str] | None]:
         try:
             async with limit:
                 answers = await dns.asyncresolver.Resolver().resolve_name(f"{host}.", lifetime=DNS_TIMEOUT_S)
-        except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+        except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
             return []
         except dns.exception.DNSException:
             return None

@@ -55,7 +55,7 @@ def check_provider(domain: str, provider: DnsProvider, secret: str) -> None:
         algorithm, _, key = secret.rpartition(":")
         try:
             is_valid = bool(base64.b64decode(key, validate=True)) and algorithm in ("", *TSIG_ALGORITHMS)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             is_valid = False
         if not provider.server or "/" in provider.server:
             fault = "--dns-server must be the primary name server, as HOST or HOST:PORT"
@@ -94,7 +94,7 @@ def decrypt_secret(domain: str, provider: DnsProvider, node: NodeId, seed: bytes
     try:
         wrapped = dict(provider.secrets).get(node, b"")
         return DecryptionKey(seed).unwrap(wrapped, _make_info(domain, provider)).decode()
-    except (DecryptionError, UnicodeDecodeError):
+    except DecryptionError, UnicodeDecodeError:
         return None
 
 
@@ -160,7 +160,7 @@ async def _update_by_dyndns2(
             word = ((await response.content.read(256)).decode(errors="replace").split() or [""])[0]
     except aiohttp.ClientConnectorCertificateError:
         raise _failure(provider, "its TLS certificate is not trusted") from None
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         raise _explain_unreachable(provider, guard) from None
     if word in DYNDNS_REFUSALS or response.status in (401, 403):
         raise _refusal(provider, DYNDNS_REFUSALS.get(word, DYNDNS_REFUSALS["badauth"]))
@@ -207,9 +207,9 @@ async def _update_by_rfc2136(
             for address in addresses:
                 update.add(f"{provider.name}.", TTL_S, kind, address)
         response = await exchange(update)
-    except (dns.tsig.PeerError, dns.tsig.BadSignature, dns.tsig.BadTime):
+    except dns.tsig.PeerError, dns.tsig.BadSignature, dns.tsig.BadTime:
         raise _refusal(provider, "it does not accept the TSIG key, or one of the clocks is wrong") from None
-    except (dns.exception.Timeout, OSError, EOFError):
+    except dns.exception.Timeout, OSError, EOFError:
         raise _explain_unreachable(provider, guard) from None
     except (dns.exception.DNSException, ValueError) as error:
         raise _refusal(provider, f"the exchange failed ({type(error).__name__})") from None

@@ -173,7 +173,7 @@ async def resolve(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_S) ->
             found = await loop.run_in_executor(
                 _RESOLVER_THREADS, partial(socket.getaddrinfo, host, port, type=socket.SOCK_DGRAM)
             )
-    except (OSError, UnicodeError, TimeoutError):
+    except OSError, UnicodeError, TimeoutError:
         return ()
     ips = (_usable_ip(str(entry[4][0])) for entry in found)
     return tuple(dict.fromkeys(format_address(ip, port) for ip in ips if ip is not None))[:ADDRESSES_MAX]

@@ -7,7 +7,7 @@ The peer is untrusted, so a length is checked before the body is read.
 from __future__ import annotations
 
 import asyncio
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ from colla.node.links import LinkStream
 
 LENGTH_BYTES: Final = 4
 READ_BYTES_MAX: Final = 256 * 1024
-
-T = TypeVar("T")
 
 
 class FrameError(Exception):
@@ -33,7 +31,7 @@ class UnknownValueError(FrameError):
     """The peer sent a value that has no fallback, and that only a newer colla can know."""
 
 
-def decode_frame_body(decoder: msgspec.msgpack.Decoder[T], body: bytes | msgspec.Raw) -> T:
+def decode_frame_body[T](decoder: msgspec.msgpack.Decoder[T], body: bytes | msgspec.Raw) -> T:
     """Decode what a peer has sent. Raises `UnknownValueError`, or `FrameError` if it is malformed."""
     try:
         return decode_with_fallbacks(decoder, body)
@@ -71,7 +69,7 @@ class FrameReader:
             self._buffer = await self._read(LENGTH_BYTES, timeout_s)
         return bool(self._buffer)
 
-    async def read_frame(self, decoder: msgspec.msgpack.Decoder[T], bytes_max: int) -> T:
+    async def read_frame[T](self, decoder: msgspec.msgpack.Decoder[T], bytes_max: int) -> T:
         """Read and decode the next frame.
 
         Raises:

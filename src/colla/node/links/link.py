@@ -24,7 +24,7 @@ import struct
 import zlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import iroh
 
@@ -33,8 +33,6 @@ from colla.model.relays import TOKEN_SEPARATOR
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.tasks import BackgroundTasks, discard_exception, spawn_awaited, wait_shielded
-
-_Result = TypeVar("_Result")
 
 FRAMES_READ_BYTES = 256 * 1024
 """The size of each read from the frame stream."""
@@ -491,7 +489,7 @@ class IrohStream:
             self._on_end = None
             on_end(self)
 
-    async def _run(self, operation: Coroutine[Any, Any, _Result]) -> _Result:
+    async def _run[Result](self, operation: Coroutine[Any, Any, Result]) -> Result:
         task = spawn_awaited(operation)
         self._pending[task] = None
         try:
@@ -873,7 +871,7 @@ class IrohLink:
                 raise ValueError("the peer is not accepted")
             async with asyncio.timeout(HEADER_TIMEOUT_S):
                 kind = await read_header(pair.recv())
-        except (ValueError, TimeoutError, iroh.IrohError):
+        except ValueError, TimeoutError, iroh.IrohError:
             self._counters.count_drop("stream_refused")
             await stream.reset(REFUSED, "the stream was refused")
             return

@@ -24,7 +24,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from types import UnionType
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -51,13 +51,11 @@ ACCEPT_TIMEOUT_S: Final = 15.0
 """How long a caller waits for the stream to open and the server to accept the call."""
 CLOSE_TIMEOUT_S: Final = 5.0
 
-Q = TypeVar("Q")
-R = TypeVar("R")
-RpcResult: TypeAlias = Awaitable[R] | AsyncGenerator[R, None]
+type RpcResult[R] = Awaitable[R] | AsyncGenerator[R]
 
 
 @dataclass(frozen=True)
-class RpcMethod(Generic[Q, R]):
+class RpcMethod[Q, R]:
     """A kind of call: its name on the wire, the types of its messages, and its limits.
 
     Attributes:
@@ -116,7 +114,7 @@ class PeerRpc:
         self._pending = FairPool(PENDING_CALLS_MAX, idle_s=math.inf)
         self._pools: dict[tuple[str, NodeId | None], FairPool] = {}
 
-    def register(
+    def register[Q, R](
         self,
         method: RpcMethod[Q, R],
         handle: Callable[[NodeId, Q], RpcResult[R]] | Callable[[NodeId, Q, AsyncIterator[Any]], RpcResult[R]],
@@ -145,7 +143,7 @@ class PeerRpc:
 
     # -- client ---------------------------------------------------------------------------------------------
 
-    async def call(
+    async def call[Q, R](
         self,
         node: NodeId,
         method: RpcMethod[Q, R],
@@ -163,14 +161,14 @@ class PeerRpc:
                 return response
         raise self.unreachable_error(node, method, "it sent no response")
 
-    async def stream(
+    async def stream[Q, R](
         self,
         node: NodeId,
         method: RpcMethod[Q, R],
         request: Q,
         timeout_s: float | None,
         inputs: AsyncIterable[object] | None = None,
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         """Call a method on a node, which may be this one, and yield its responses. Closing ends the call.
 
         Args:
@@ -210,9 +208,9 @@ class PeerRpc:
         text = f"The connection to {self._core().node_name(node)} failed: {reason}."
         return CollaError("unreachable", text, method.hint)
 
-    async def _run_locally(
+    async def _run_locally[Q, R](
         self, node: NodeId, method: RpcMethod[Q, R], request: Q, inputs: AsyncIterator[object]
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         handler = self._handlers[method.name]
         await handler.authorize(node, request)
         # All calls in this pool have the same member, so none is evicted.
@@ -221,9 +219,9 @@ class PeerRpc:
                 async for response in responses:
                     yield response
 
-    async def _run_remotely(
+    async def _run_remotely[Q, R](
         self, node: NodeId, method: RpcMethod[Q, R], request: Q, inputs: AsyncIterator[object]
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(ACCEPT_TIMEOUT_S):
                 stream = await self._links.open_stream(node, RPC_STREAM_PREFIX + method.name)
@@ -338,7 +336,7 @@ class PeerRpc:
 
 async def _run_handler(
     handler: _RpcHandler, caller: NodeId, request: object, inputs: AsyncIterator[object]
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     result = handler.handle(caller, request, *([inputs] if handler.method.inputs else []))
     if isinstance(result, AsyncGenerator):
         async with contextlib.aclosing(result):

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 from urllib.parse import urljoin, urlsplit
 
 import aiohttp
@@ -35,7 +35,6 @@ from colla.tasks import BackgroundTasks, TaskScope, run_all
 from colla.ticks import time_until_tick
 
 logger = logging.getLogger("colla.router")
-T = TypeVar("T")
 
 SWITCH_VARIABLE = "COLLA_PORT_MAPPING"
 LIFETIME_S = 3600
@@ -290,7 +289,7 @@ class PortMapper:
         raise ValueError(f"the UPnP request failed with error code {error_code!r}")
 
 
-async def _try_request(request: Callable[..., Awaitable[T]], *arguments: object) -> T | None:
+async def _try_request[T](request: Callable[..., Awaitable[T]], *arguments: object) -> T | None:
     """Run a request, or return None on a timeout, refusal or invalid response.
 
     Most routers support one protocol at best.
@@ -325,7 +324,7 @@ async def _send_udp_request(route: DefaultRoute, request: bytes) -> bytes:
         )
 
 
-async def _send_with_retries(send: Callable[[], object], receive: Callable[[], Awaitable[T]]) -> T:
+async def _send_with_retries[T](send: Callable[[], object], receive: Callable[[], Awaitable[T]]) -> T:
     for timeout_s in ATTEMPT_TIMEOUTS_S:
         send()
         try:

@@ -83,7 +83,7 @@ class MetricsListener:
                 writer.write(await self._respond(await reader.readuntil(HEAD_END)))
                 writer.close()
                 await writer.wait_closed()
-        except (OSError, EOFError, asyncio.LimitOverrunError):
+        except OSError, EOFError, asyncio.LimitOverrunError:
             return  # The client is gone, too slow or not speaking HTTP.
 
     async def _respond(self, raw: bytes) -> bytes:

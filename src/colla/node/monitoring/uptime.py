@@ -27,7 +27,7 @@ def summarize_timeline(
     today = datetime.fromtimestamp(now_ms / 1000).date()
     dates = [today - timedelta(days=ago) for ago in range(DAYS - 1, -1, -1)]
     starts = [int(datetime.combine(day, time()).timestamp() * 1000) for day in dates]
-    days = tuple(map(_summarize_day, [timeline] * DAYS, dates, starts, [*starts[1:], now_ms]))
+    days = tuple(map(_summarize_day, [timeline] * DAYS, dates, starts, [*starts[1:], now_ms], strict=False))
     up_s = sum(day.up_s for day in days)
     down_s = sum(day.down_s for day in days)
     incidents = list_incidents(timeline, now_ms, is_active=is_active)

@@ -246,7 +246,9 @@ class UsageSampler:
         rates: dict[ServiceId, tuple[float | None, ...]] = {}
         for service, counts in self._requests.services.items():
             self._counted[service] = (sum(counts.by_status), counts.by_status[-1])
-            rates[service] = tuple(map(per_second, self._counted[service], counted.get(service, (0, 0))))
+            rates[service] = tuple(
+                map(per_second, self._counted[service], counted.get(service, (0, 0)), strict=False)
+            )
         idle = (per_second(0, 0),) * 2
         total = tuple(sum(filter(None, column)) for column in zip(idle, *rates.values(), strict=True))
         busy_s = self.busy_s

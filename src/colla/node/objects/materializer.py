@@ -411,7 +411,7 @@ def _are_intact(
     for path, size, executable in files:
         try:
             status = path.stat(follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         if not stat.S_ISREG(status.st_mode) or status.st_size != size:
             return False

@@ -519,7 +519,7 @@ class ObjectService:
                     await self._objects.export(
                         version.object, options.target, replace=options.replace, key=key, on_bytes=on_written
                     )
-                except (ChunkMissingError, CorruptChunkError, ObjectIncompleteError):
+                except ChunkMissingError, CorruptChunkError, ObjectIncompleteError:
                     if attempt + 1 == GET_ATTEMPTS_MAX:
                         raise
                     transfer.enter_phase(FETCHING, _require_binding(version).stored_bytes)

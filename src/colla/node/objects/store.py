@@ -27,7 +27,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -90,8 +89,6 @@ CURSOR_SAVE_INTERVAL_S = 60.0
 EMPTY_PAUSE_S = 60.0
 SWEEP_INTERVAL_S = 3600.0
 CURSOR_FILE = "scrubbed"
-
-T = TypeVar("T")
 
 
 class TransferProgress(msgspec.Struct, frozen=True):
@@ -741,7 +738,7 @@ class ObjectStore:
 
         return await self._run(finish)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._jobs, work)
 
     def _find(self, object_id: ObjectId, path: str) -> list[ChunkSlice]:

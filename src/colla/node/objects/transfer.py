@@ -162,7 +162,7 @@ async def _send_chunk(stream: LinkStream, source: ChunkSource, chunk: ChunkId, s
 
     try:
         data = await source.read_chunk(chunk)
-    except (ChunkMissingError, CorruptChunkError):
+    except ChunkMissingError, CorruptChunkError:
         # The store has already reported any corruption. To the peer, the chunk is simply missing.
         served.not_held += 1
         await write(encode_frame(ChunkNotFound(chunk)))

@@ -163,7 +163,7 @@ class TrackedReplica(msgspec.Struct, frozen=True):
         try:
             service = ServiceId(parse_hex(labels["service"], RANDOM_ID_BYTES, "service id"))
             return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
 
@@ -403,7 +403,7 @@ class ReplicaManager:
             try:
                 async with asyncio.timeout(RESPONSE_WAIT_S):
                     warnings[kind] = "" if client.is_suspended else (await client.health()).message
-            except (CollaError, TimeoutError):
+            except CollaError, TimeoutError:
                 warnings[kind] = "The environment does not respond."
         return {kind: text for kind, text in warnings.items() if text}
 

@@ -545,7 +545,7 @@ class ReplicaRpc:
 
     async def _read_release_output(
         self, caller: NodeId, request: ReleaseOutputRequest
-    ) -> AsyncGenerator[ServiceLogLine, None]:
+    ) -> AsyncGenerator[ServiceLogLine]:
         service = self._core().catalog.service(request.service)
         release_id = service.release.id if service else 0
         for stored in await asyncio.to_thread(self._read_stored_output, request.service, release_id):
@@ -566,9 +566,7 @@ class ReplicaRpc:
             found.append(ReplicaStatsInfo(self._get_own_name(), replica.hex(), *figures))
         return found
 
-    async def _read_logs(
-        self, caller: NodeId, request: LogsRequest
-    ) -> AsyncGenerator[ServiceLogLine | None, None]:
+    async def _read_logs(self, caller: NodeId, request: LogsRequest) -> AsyncGenerator[ServiceLogLine | None]:
         name = self._get_own_name()
         for replica, client in self._list_capable(request.service, "logs"):
             buffered = [line async for line in client.logs(replica)]
@@ -582,7 +580,7 @@ class ReplicaRpc:
 
     async def _run_command(
         self, caller: NodeId, request: CommandRequest
-    ) -> AsyncGenerator[ServiceExecOutput, None]:
+    ) -> AsyncGenerator[ServiceExecOutput]:
         if not self._replicas.list_for_service(request.service):
             raise CollaError(
                 "not_running",

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -101,7 +101,6 @@ STATUS_OF_CODE: Final = {
     "no_capacity": 507,
 }
 
-B = TypeVar("B", bound=ProtocolStruct)
 WorkloadHandler = Callable[[web.Request, ReplicaId, ServiceId], Awaitable[web.StreamResponse]]
 
 
@@ -413,7 +412,7 @@ def _parse_precondition(request: web.Request) -> ObjectId | None:
     )
 
 
-async def _decode_body(request: web.Request, kind: type[B]) -> B:
+async def _decode_body[B: ProtocolStruct](request: web.Request, kind: type[B]) -> B:
     raw = await request.read()
     if len(raw) > BODY_BYTES_MAX:
         raise CollaError(
@@ -493,7 +492,7 @@ class EgressServer:
         try:
             async with asyncio.timeout(PREAMBLE_TIMEOUT_S):
                 line = await workload.reader.readline()
-        except (TimeoutError, ValueError):
+        except TimeoutError, ValueError:
             raise TunnelError("malformed", "the client sent no destination") from None
         token, _, destination = line.decode("utf-8", "replace").strip().partition(" ")
         found = self._replicas.find_by_token(token)

@@ -678,7 +678,7 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
     for local_data in data:
         if local_data.path and context in local_data.path.parents and has_entries(local_data.path):
             inner = local_data.path.relative_to(context)
-            is_copied = any(all(map(fnmatch, inner.parts, source.parts)) for source in copied)
+            is_copied = any(all(map(fnmatch, inner.parts, source.parts, strict=False)) for source in copied)
             if is_copied and not any(
                 fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
             ):

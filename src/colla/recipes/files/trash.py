@@ -379,7 +379,7 @@ class Trash:
             return None
         try:
             origin = json.loads(content.with_name("origin.json").read_bytes())
-        except (FileNotFoundError, ValueError):  # The content is worth more than its name.
+        except FileNotFoundError, ValueError:  # The content is worth more than its name.
             origin = {"path": f"Deleted {name}"}
         item.path = origin["path"]
         item.user = origin.get("user", "")

@@ -83,7 +83,7 @@ def remove_abandoned(up2k, idle_s_max=IDLE_S_MAX):
         try:
             is_idle = time.time() - partial.stat().st_mtime > idle_s_max
             is_abandoned = is_idle or not is_reservation(reservation)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             is_abandoned = True
         # A part that is still being written would count toward a second attempt, whose file lacks it.
         if job["busy"] or not is_abandoned:

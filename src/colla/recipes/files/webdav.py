@@ -124,7 +124,7 @@ def find_resource(location, environ):
     """Return the file or folder at a path in the volume, or None."""
     try:
         status = location.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if stat.S_ISDIR(status.st_mode):
         return SharedDirectory(location, status, environ)
@@ -401,7 +401,7 @@ def translate_errors():
     """
     try:
         yield
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise DAVError(HTTPStatus.NOT_FOUND, "This has already been moved or deleted.") from None
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -447,6 +447,6 @@ def answer_with_webdav(client):
     except DAVError as error:
         skip_body(chunks)
         reply_with_error(client, error)
-    except (ConnectionError, TimeoutError):  # The client has left, as a player does to seek.
+    except ConnectionError, TimeoutError:  # The client has left, as a player does to seek.
         return False
     return True

@@ -68,7 +68,7 @@ class LimitedWorker:
                 theirs.close()
                 ours.send((function, arguments))
                 return pickle.loads(ours.recv_bytes(RESULT_BYTES_MAX))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             logging.error("%s failed or exceeded its limits on %d characters", function.__name__, len(text))
             cache.set(key, True, RETRY_AFTER_S)
             return None

@@ -55,7 +55,7 @@ class Group(RpcNetwork):
         self.server.register(HOLD, self.hold, authorize=self.server.require_member)
         self.server.register(ECHO, self.echo, authorize=self.server.require_member)
 
-    async def hold(self, caller: NodeId, request: float) -> AsyncGenerator[str, None]:
+    async def hold(self, caller: NodeId, request: float) -> AsyncGenerator[str]:
         self.log.append("started")
         try:
             yield "first"
@@ -67,7 +67,7 @@ class Group(RpcNetwork):
 
     async def echo(
         self, caller: NodeId, request: float, inputs: AsyncIterator[bytes]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         try:
             async for chunk in inputs:
                 yield chunk
@@ -76,7 +76,7 @@ class Group(RpcNetwork):
             raise
         self.log.append("complete")
 
-    async def start(self, caller: NodeId, request: float = 0) -> AsyncGenerator[str, None]:
+    async def start(self, caller: NodeId, request: float = 0) -> AsyncGenerator[str]:
         responses = self.nodes[caller].stream(SERVER, HOLD, request, None)
         assert await anext(responses) == "first"
         return responses
@@ -201,7 +201,7 @@ async def test_a_bad_input_or_a_missing_end_is_an_error(group: Group, data: byte
 
 
 async def test_a_caller_that_stalls_is_dropped(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def flood(caller: NodeId, request: float) -> AsyncGenerator[str, None]:
+    async def flood(caller: NodeId, request: float) -> AsyncGenerator[str]:
         while True:
             yield "x" * 100_000
 

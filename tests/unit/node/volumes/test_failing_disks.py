@@ -53,7 +53,7 @@ class Writer:
             try:
                 self.write()
                 self.store.sync()
-            except (OSError, sqlite3.OperationalError):
+            except OSError, sqlite3.OperationalError:
                 self.reopen()
             else:
                 print(self._inode, flush=True)

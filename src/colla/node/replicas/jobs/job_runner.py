@@ -337,7 +337,7 @@ class JobRunner:
         try:
             async with asyncio.timeout(REPLICATION_WAIT_S):
                 await self._node.volumes.wait_replicated(service, replica)
-        except (CollaError, TimeoutError):
+        except CollaError, TimeoutError:
             return 0, "it exited with code 0, but its writes to the volume may not have been replicated"
         return 0, ""
 

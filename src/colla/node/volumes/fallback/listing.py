@@ -6,7 +6,7 @@ import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from colla.capture.fallback.inventory import (
     UNKNOWN_HASH,
@@ -26,10 +26,8 @@ LISTED_PER_STEP: Final = 1024
 """How many entries and hashes are listed in one visit to the store's thread."""
 MESSAGES_PER_STEP: Final = 32
 
-T = TypeVar("T")
 
-
-async def take_in_steps(
+async def take_in_steps[T](
     volume_replica: VolumeReplica, items: Iterator[T], count: int
 ) -> AsyncIterator[list[T]]:
     """Advance `items`, which must read no content, on the store's thread. Yield up to `count` at a time.

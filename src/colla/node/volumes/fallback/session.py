@@ -96,7 +96,7 @@ class FallbackSession(CaptureSession):
                 self.ingest.launch_meter.advance,
                 hides_corrupt=hello.materialized,
             )
-        except (InventoryTooLargeError, PathTooLongError):
+        except InventoryTooLargeError, PathTooLongError:
             if not hello.materialized:
                 while not isinstance(await self.connection.receive(), protocol.InventoryEnd):
                     self.ingest.launch_meter.advance()

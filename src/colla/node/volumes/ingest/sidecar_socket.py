@@ -7,15 +7,12 @@ import contextlib
 import socket
 from collections import deque
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from colla.capture import protocol
 from colla.node.watchdog import ROUND_S
 from colla.ticks import time_until_tick
 
 RECEIVE_BYTES = 256 << 10
-
-T = TypeVar("T")
 
 
 class SidecarSocket:
@@ -92,7 +89,7 @@ class SidecarLiveness:
             if not (has_waited and self.expects_heartbeats):
                 return
 
-    async def wait_for_sidecar(self, operation: Awaitable[T]) -> T:
+    async def wait_for_sidecar[T](self, operation: Awaitable[T]) -> T:
         """Await a socket operation that only the sidecar can delay."""
         self._sidecar_waits += 1
         self._is_waiting_for_sidecar = True

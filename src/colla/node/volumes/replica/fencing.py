@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from colla.model.errors import CollaError
 from colla.node.volumes.replica.volume_replica import (
     VolumeReplica,
 )
 
-T = TypeVar("T")
 
-
-async def run_fenceable(
+async def run_fenceable[T](
     volume_replica: VolumeReplica, work: Coroutine[Any, Any, T], *, writes: bool = True
 ) -> T:
     """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import GateState, VolumeContents
@@ -16,8 +16,6 @@ from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.replica.space_limiter import NodeSpace, SpaceLimiter
 from colla.node.volumes.storage.store import PageKey, VolumeStore, VolumeVersion
 from colla.node.volumes.storage.versions import LogEnd
-
-T = TypeVar("T")
 
 
 class StoredVolume(Protocol):
@@ -66,7 +64,7 @@ class StoredVolume(Protocol):
     def describe_contents(self, usage: NodeSpace) -> VolumeContents:
         """Return `contents` for this use of the node's space."""
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the store's thread."""
 
     async def sync(self) -> None:

@@ -17,7 +17,7 @@ import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -60,8 +60,6 @@ from colla.volume_format.rows import (
 BUILDING_SUFFIX: Final = "-rebuilding"
 READY_SUFFIX: Final = "-rebuilt"
 """A complete new database has this suffix. A token after it says that the old one is kept, and as what."""
-
-RecordT = TypeVar("RecordT")
 
 
 class LossDecision(enum.Enum):
@@ -170,7 +168,7 @@ class SalvagedStore:
         return combine_reached(reached, self.write_log.reached)
 
 
-def decode_record(records: dict[int, bytes], record: int, default: RecordT) -> RecordT | None:
+def decode_record[RecordT](records: dict[int, bytes], record: int, default: RecordT) -> RecordT | None:
     """Return one of the `records`, `default` if it has never been set, or None if it is lost."""
     if record not in records:
         return None

@@ -7,7 +7,6 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
@@ -31,8 +30,6 @@ AMPLE_BYTES = 16 << 20
 """What a standby must have left beside any plain files, so that moving the service to it gains something."""
 GAINED_BYTES_MIN = 256 << 10
 MEASURE_TIMEOUT_S = 2.0
-
-T = TypeVar("T")
 
 
 class ReplicaSpace:
@@ -126,7 +123,7 @@ class ReplicaSpace:
         left_bytes = count_available_bytes(usage, self._service) - plain_bytes
         return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
 
-    async def write(self, work: Callable[[int], T]) -> T:
+    async def write[T](self, work: Callable[[int], T]) -> T:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
         `work` is passed the size in bytes that the file may grow to. If that is too little, caches and

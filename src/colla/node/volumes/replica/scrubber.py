@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
@@ -35,8 +34,6 @@ RETRY_FIRST_S = 300.0
 """The pause after a failed scrub. It doubles each time."""
 VERIFY_SHARE = 0.1
 """The fraction of time that a scrub may spend reading."""
-
-T = TypeVar("T")
 
 
 def encode_cursor(cursor: ScrubCursor) -> bytes:
@@ -143,11 +140,11 @@ class StoreScrubber:
         try:
             data = self._cursor_file.read_bytes()
             cursor = ScrubCursor(*CURSOR_FORMAT.unpack_from(data))
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return ScrubCursor()
         return cursor if encode_cursor(cursor) == data else ScrubCursor()
 
-    async def _run_paced(self, step: Callable[[], T]) -> T:
+    async def _run_paced[T](self, step: Callable[[], T]) -> T:
         began_s = time.monotonic()
         result = await self._volume_replica.run(step)
         await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))

@@ -23,7 +23,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from colla.api.paths import LIVE_NAME
 from colla.core.contract.effects import LocalEvent
@@ -89,7 +88,6 @@ GIVE_WAY_S = 1.0
 """How long a message of low priority waits for writes. The limit lets a move end under constant load."""
 HALTED = VolumeBlocker("halted")
 
-T = TypeVar("T")
 SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 """The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
 
@@ -241,7 +239,7 @@ class VolumeReplica(RetainedVersions):
             damaged_position=synced.head.damaged_position if self.exists else self.recovery.damaged_position,
         )
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run the blocking function `work` on the thread of the volume's database, and return its result.
 
         If it hits a corrupt page, that page is fetched from another node and `work` is run again. If the
@@ -280,11 +278,11 @@ class VolumeReplica(RetainedVersions):
         self.unrepaired += 1
         self.notify_waiters()
 
-    async def write(self, work: Callable[[int], T]) -> T:
+    async def write[T](self, work: Callable[[int], T]) -> T:
         """Like `run`, within the node's limit. See `ReplicaSpace.write`."""
         return await self.space.write(work)
 
-    async def _run_on(self, thread: WatchedThread, work: Callable[[], T]) -> T:
+    async def _run_on[T](self, thread: WatchedThread, work: Callable[[], T]) -> T:
         with translate_store_errors(self.directory):
             return await thread.run(work)
 

@@ -266,7 +266,7 @@ class DeltaReceiver:
         log.info("volume of %s: going back to a common state", short_id(volume_replica.service))
         try:
             await write_difference(volume_replica, base, self.on_progress)
-        except (CollaError, MalformedMessageError):
+        except CollaError, MalformedMessageError:
             volume_replica.needs_comparison = True  # That needs neither the old version nor space for it.
             raise
 
@@ -311,7 +311,7 @@ class DeltaReceiver:
                         continue
                     claimed = await self._transfer.claim_missing(missing, claims)
                     fetched |= await self._transfer.fetch(self._sender, claimed, self.on_progress)
-        except (MalformedMessageError, CorruptPageError):
+        except MalformedMessageError, CorruptPageError:
             volume_replica.needs_comparison = True
             raise
         self.committed = part.committed

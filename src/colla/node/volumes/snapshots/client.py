@@ -181,7 +181,7 @@ class SnapshotClient:
         check_page(page, request)
         return page
 
-    async def read_path(self, node: NodeId, request: PathRequest) -> AsyncGenerator[FileChange, None]:
+    async def read_path(self, node: NodeId, request: PathRequest) -> AsyncGenerator[FileChange]:
         """Yield a file or a directory of a snapshot on `node`, with paths relative to its parent."""
         chunks = self._rpc.stream(node, READ_PATH, request, IDLE_TIMEOUT_S)
         async with contextlib.aclosing(chunks):

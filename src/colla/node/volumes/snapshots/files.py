@@ -170,7 +170,7 @@ def check_page(page: DirectoryPage, request: PathRequest) -> None:
         previous = name
 
 
-async def read_subtree(files: SnapshotFiles, path: bytes) -> AsyncGenerator[FileChange, None]:
+async def read_subtree(files: SnapshotFiles, path: bytes) -> AsyncGenerator[FileChange]:
     """Yield the subtree at `path`. Raises `not_found`."""
     await _require_entry(files, path)
     start = len(path) - len(get_name(path))

@@ -399,7 +399,7 @@ class HeldSnapshots:
                 if (stored := await held.copy_program(program, self._objects)) is not None:
                     self._post(ObjectStored(program, stored.size))
 
-    def _send_tree(self, caller: NodeId, request: SnapshotRef) -> AsyncGenerator[bytes, None]:
+    def _send_tree(self, caller: NodeId, request: SnapshotRef) -> AsyncGenerator[bytes]:
         async def read_tree() -> AsyncIterator[FileChange]:
             held, entry = await self.find(caller, request)
             if entry.definition.specification.volume is None:
@@ -412,7 +412,7 @@ class HeldSnapshots:
 
     def _offer(
         self, caller: NodeId, ref: SnapshotRef, inputs: AsyncIterator[bytes]
-    ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+    ) -> AsyncGenerator[bytes | SnapshotResponse]:
         async def send(stream: LinkStream) -> SnapshotResponse:
             held, entry = await self.find(caller, ref)
             if entry.definition.specification.volume is None:
@@ -428,7 +428,7 @@ class HeldSnapshots:
         async with self._open_files(caller, request) as files:
             return await list_page(files, request)
 
-    async def _send_path(self, caller: NodeId, request: PathRequest) -> AsyncGenerator[bytes, None]:
+    async def _send_path(self, caller: NodeId, request: PathRequest) -> AsyncGenerator[bytes]:
         async with self._open_files(caller, request) as files:
             async for chunk in encode_tree(read_subtree(files, request.path)):
                 yield chunk

@@ -28,7 +28,7 @@ class SnapshotReader(Protocol):
     """Reads the stored paths of a snapshot on any node."""
 
     async def list_path(self, node: NodeId, request: PathRequest) -> DirectoryPage: ...
-    def read_path(self, node: NodeId, request: PathRequest) -> AsyncGenerator[FileChange, None]: ...
+    def read_path(self, node: NodeId, request: PathRequest) -> AsyncGenerator[FileChange]: ...
 
 
 class ProgramView:
@@ -67,7 +67,7 @@ class ProgramView:
                 entries[name] = ListedFile((path + b"/" + name).lstrip(b"/"), DIRECTORY, 0, 0)
         return [entries[name] for name in sorted(entries)], next_after
 
-    async def read_path(self, path: bytes) -> AsyncGenerator[FileChange, None]:
+    async def read_path(self, path: bytes) -> AsyncGenerator[FileChange]:
         """Yield a file, or a directory with the mounts below it, with paths relative to its parent.
 
         Raises:

@@ -375,7 +375,7 @@ def _release_space(histories: Sequence[HistoryState], plans: list[RetentionPlan]
     not do, because content is freed only with the last snapshot that shares it.
     """
     kept = [[entry for entry in plan.entries if not may_give_way(entry)] for plan in plans]
-    freed_bytes = list(map(count_freed_bytes, histories, kept))
+    freed_bytes = list(map(count_freed_bytes, histories, kept, strict=False))
     if sum(freed_bytes) < lacking_bytes:
         return
     candidates = [

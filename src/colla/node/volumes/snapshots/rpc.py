@@ -329,7 +329,7 @@ def may_manage(core: Core, service_id: ServiceId, requester: NodeId, *, accesses
     return True
 
 
-async def encode_tree(tree: TreeStream) -> AsyncGenerator[bytes, None]:
+async def encode_tree(tree: TreeStream) -> AsyncGenerator[bytes]:
     """Yield the chunks for a volume's full contents. Raises `bad_volume_data` if those are invalid."""
     async for batch in validated_partial_batches(tree):
         yield b"".join(map(protocol.encode, batch))

@@ -247,7 +247,7 @@ class SnapshotService:
             "Try again.",
         )
 
-    def _send_tree(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:
+    def _send_tree(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes]:
         return encode_tree(self._read_tree(request.service))
 
     def _find_own_entry(self, request: SnapshotRequest) -> SnapshotEntry | None:
@@ -270,7 +270,7 @@ class SnapshotService:
 
     def _restore_difference(
         self, caller: NodeId, request: SnapshotRequest, inputs: AsyncIterator[bytes]
-    ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+    ) -> AsyncGenerator[bytes | SnapshotResponse]:
         async def receive(stream: LinkStream) -> SnapshotResponse:
             restore = await self._open_restore(request)
             undo_id = await restore.restore_difference(stream, request.snapshot or "", request.size_bytes)

@@ -60,7 +60,7 @@ class TunnelStream:
 
 async def serve_tunnel(
     inputs: AsyncIterator[bytes], work: Callable[[LinkStream], Awaitable[SnapshotResponse]]
-) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+) -> AsyncGenerator[bytes | SnapshotResponse]:
     """Run `work` on one end of a tunnel, and yield what it writes and then its result.
 
     Raises:
@@ -136,7 +136,7 @@ async def _read_queue(queue: asyncio.Queue[bytes]) -> AsyncIterator[bytes]:
 
 
 async def _forward(
-    responses: AsyncGenerator[bytes | SnapshotResponse, None], queue: asyncio.Queue[bytes]
+    responses: AsyncGenerator[bytes | SnapshotResponse], queue: asyncio.Queue[bytes]
 ) -> SnapshotResponse | None:
     async with contextlib.aclosing(responses):
         async for response in responses:

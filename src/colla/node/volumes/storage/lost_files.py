@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from colla.capture.protocol import FileChange, FileEntry, PathDeletion
 from colla.model.errors import CollaError, ErrorDetail
@@ -21,9 +21,6 @@ NAME_CHARS_MAX: Final = 200
 class _Step(Protocol):
     @property
     def path(self) -> bytes: ...
-
-
-StepT = TypeVar("StepT", bound=_Step)
 
 
 def quote_names(names: Iterable[str]) -> str:
@@ -46,7 +43,7 @@ class LostFiles:
     def _is_link_to_lost(self, step: _Step) -> bool:
         return isinstance(step, FileEntry) and step.link in self.paths
 
-    async def load(
+    async def load[StepT: _Step](
         self, steps: Sequence[StepT], load: Callable[[Sequence[StepT]], Awaitable[Sequence[FileChange]]]
     ) -> Sequence[FileChange]:
         """Return `load(steps)`, with a `PathDeletion` in place of the rest of each file that turns out lost.

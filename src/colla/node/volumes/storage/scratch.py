@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import weakref
 from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -15,10 +15,8 @@ READ_ROWS: Final = 256
 # The transaction never ends, so SQLite writes to its unnamed temporary file only when its cache is full.
 _SCHEMA: Final = "PRAGMA journal_mode = OFF; BEGIN; CREATE TABLE items (key UNIQUE, value BLOB);"
 
-ValueT = TypeVar("ValueT")
 
-
-class ScratchTable(Generic[ValueT]):
+class ScratchTable[ValueT]:
     """Maps paths or numbers to values in insertion order, with at most about 2 MB of them in memory.
 
     The rest is in a temporary file that goes with this object. Any thread may use it, one at a time.

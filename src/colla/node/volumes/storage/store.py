@@ -31,7 +31,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -131,8 +131,6 @@ STAGED_S = 86400
 ANONYMOUS_STAGED_S = 6 * 3600
 """The same for a chunk of an anonymous upload. Its earlier expiry also makes it the first to be deleted."""
 
-RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
-
 
 class LoggedWrite(NamedTuple):
     """The state after a log record, and that record's encoded changes of shared rows."""
@@ -203,7 +201,7 @@ class VolumeStore:
         """Whether the content file was shorter than the rows say when the store was opened."""
         return self._database.content.is_truncated
 
-    def _load_record(self, record: int, default: RecordT) -> RecordT:
+    def _load_record[RecordT: msgspec.Struct | float](self, record: int, default: RecordT) -> RecordT:
         value = self.reader.read_record(record)
         return msgspec.msgpack.decode(value, type=type(default)) if value else default
 
@@ -613,7 +611,7 @@ class VolumeStore:
 
     # -- history, space and repairs -------------------------------------------------------------------------
 
-    def load_history(self, default: RecordT) -> RecordT:
+    def load_history[RecordT: msgspec.Struct | float](self, default: RecordT) -> RecordT:
         """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
         return self._load_record(HISTORY_RECORD, default)
 
@@ -748,7 +746,7 @@ class VolumeStore:
                 self.repair_page(name, pages.get_page(indexes[name[2]]))
 
 
-def _encode_record(content: RecordT) -> bytes:
+def _encode_record[RecordT: msgspec.Struct | float](content: RecordT) -> bytes:
     # Peers supply some of the values, and msgspec checks their limits only when it decodes them.
     try:
         value = msgspec.msgpack.encode(content)

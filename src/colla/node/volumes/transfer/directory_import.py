@@ -57,7 +57,7 @@ def _has_attributes(tree: FileTree, entry: FileEntry, found: os.stat_result) -> 
         return True
     try:
         return any(not name.startswith(HOST_LABELS) for name in tree.list_xattrs(entry.path))
-    except (PermissionError, FileNotFoundError):
+    except PermissionError, FileNotFoundError:
         return False  # Reading its content reports this.
 
 

@@ -227,7 +227,7 @@ class ImportService:
 
     async def _perform_calls(
         self, caller: NodeId, request: ImportOpening, calls: AsyncIterator[ImportCall]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         opening = (
             open_initial_import(
                 self._volumes, request.service, await self._wait_until_pending(request), request.initial

@@ -189,7 +189,7 @@ async def write_archive(
 
 async def stream_archive(
     tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the archive that `write_archive` would write, in pieces. Raises `bad_volume_data`."""
     headers = _TarHeaders(list_volume_roots(directories))
     padding = b""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterator
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, cast
 
 from colla.capture.protocol import (
     DIRECTORY,
@@ -36,7 +36,6 @@ OMISSION_CODES: Final = ("path_too_long", FILES_LOST)
 
 TreeStream: TypeAlias = AsyncIterable[FileChange]
 TreeBatch: TypeAlias = list[FileEntry | PageWrite]
-T = TypeVar("T")
 
 
 def bad_data_error(reason: str) -> CollaError:
@@ -48,7 +47,7 @@ def bad_data_error(reason: str) -> CollaError:
     )
 
 
-async def tolerate_omissions(stream: AsyncIterable[T], errors: list[CollaError]) -> AsyncIterator[T]:
+async def tolerate_omissions[T](stream: AsyncIterable[T], errors: list[CollaError]) -> AsyncIterator[T]:
     """Yield a stream. If it ends with one of `OMISSION_CODES`, it had all else, so add that to `errors`."""
     try:
         async for item in stream:

@@ -116,7 +116,7 @@ def _describe_member(entry: FileEntry) -> zipfile.ZipInfo:
     return info
 
 
-async def stream_zip(tree: TreeStream) -> AsyncGenerator[bytes, None]:
+async def stream_zip(tree: TreeStream) -> AsyncGenerator[bytes]:
     """Yield an untrusted tree as the pieces of a ZIP archive. Raises `bad_volume_data` if it is invalid."""
     writer = _ZipWriter()
     with tempfile.SpooledTemporaryFile(BATCH_BYTES) as ending:

@@ -634,7 +634,7 @@ class SpooledUpload(StreamedUpload):
     async def write(self, data: bytes) -> None:
         try:
             await self._receive(data)
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             if not self._is_evicted:  # Otherwise the client must still be able to read the refusal.
                 raise
 
