@@ -65,10 +65,10 @@ function prepare({ body, lines }) {
   try {
     checkArtifact(body.artifact);
     const files = fs.readdirSync(body.artifact, { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
-    const sizes = files.map((file) => fs.lstatSync(path.join(file.path, file.name)).size);
+    const sizes = files.map((file) => fs.lstatSync(path.join(file.parentPath, file.name)).size);
     lines.send({ done: true, files: files.length, size_bytes: sizes.reduce((sum, size) => sum + size, 0) });
   } catch (error) {
-    lines.send({ problem: problemOf(error) });
+    lines.send({ error: problemOf(error) });
   }
   lines.end();
 }

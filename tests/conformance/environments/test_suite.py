@@ -14,6 +14,7 @@ from support.environments import oci
 from support.environments.samples import container_sample
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
+from colla.environments.client import EnvironmentCallError
 from colla.environments.conformance import (
     CHECKS,
     ConformanceCheck,
@@ -44,7 +45,7 @@ TIERS = {
     "container": pytest.mark.nightly,
     "process-landlock": pytest.mark.nightly,
 }
-NODE_MAJOR_MIN = 18
+NODE_MAJOR_MIN = 26
 
 
 def node_problem() -> str:
@@ -97,6 +98,12 @@ async def shared(
 )
 async def test_conformance_check(shared: EnvironmentUnderTest, check: ConformanceCheck) -> None:
     assert_passed(await run_check(check, shared))
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_failed_preparation_reports_its_reason(shared: EnvironmentUnderTest) -> None:
+    with pytest.raises(EnvironmentCallError, match="absent"):
+        await shared.client.prepare(shared.base / "absent")
 
 
 @pytest.mark.parametrize("check", [check for check in CHECKS if check.isolated], ids=lambda check: check.name)
