@@ -59,14 +59,19 @@ HOSTILE_RULES = {
     "minutely": "RRULE:FREQ=MINUTELY;BYHOUR=3",
     "hourly": "RRULE:FREQ=HOURLY",
     "each-second-of-a-day": f"RRULE:FREQ=DAILY;BYMINUTE={join_numbers(0, 59)};BYSECOND={join_numbers(0, 59)}",
-    "february-30": "RRULE:FREQ=DAILY;BYMONTH=2;BYMONTHDAY=30",
+    "never-that-date": "RRULE:FREQ=DAILY;BYMONTH=2;BYYEARDAY=1",
     "no-second-match": "RRULE:FREQ=SECONDLY;BYSETPOS=2",
     "no-second-match-hourly": "RRULE:FREQ=HOURLY;BYSETPOS=2",
     "never-that-weekday": "RRULE:FREQ=HOURLY;INTERVAL=168;BYDAY=MO",
     "many-positions": f"RRULE:FREQ=YEARLY;BYSETPOS={join_numbers(2, 366)}",
-    "many-values": f"RRULE:FREQ=DAILY;BYMONTHDAY={join_numbers(32, 9000)}",
+    "many-values": f"RRULE:FREQ=DAILY;BYYEARDAY=2;BYMONTHDAY=1,{join_numbers(32, 9000)}",
     "excluded": "RRULE:FREQ=HOURLY\nEXRULE:FREQ=HOURLY",
 }
+REFUSED_RULES = {
+    "february-30": "RRULE:FREQ=DAILY;BYMONTH=2;BYMONTHDAY=30",
+    "many-days-of-a-month": f"RRULE:FREQ=DAILY;BYMONTHDAY={join_numbers(32, 9000)}",
+}
+"""vobject refuses these before they are stored."""
 
 
 @dataclass
@@ -79,12 +84,12 @@ class CalendarClient:
         async with self.session.request(method, path, **more) as response:
             return response.status, await response.text()
 
-    async def put(self, name: str, lines: str, zone: str = "") -> None:
+    async def put(self, name: str, lines: str, zone: str = "", status: int = 201) -> None:
         text = (
             f"BEGIN:VCALENDAR\nVERSION:2.0\nPRODID:-//test//EN\n{zone}BEGIN:VEVENT\nUID:{name}\n"
             f"SUMMARY:{name}\nDTSTAMP:20300101T000000Z\n{lines}\nEND:VEVENT\nEND:VCALENDAR\n"
         )
-        assert (await self.send("PUT", f"/group/calendar/{name}.ics", data=text))[0] == 201
+        assert (await self.send("PUT", f"/group/calendar/{name}.ics", data=text))[0] == status
 
     async def read_lines(self, href: str) -> list[str]:
         text = (await self.send("GET", f"/group/calendar/{href}"))[1]
@@ -332,21 +337,30 @@ async def test_old_series_are_within_the_limits(calendar: CalendarClient) -> Non
     assert await calendar.list_dates() == ["03-01 08:00Z pills", "03-05 birthday"]
 
 
-@pytest.mark.parametrize("name", [*HOSTILE_RULES, "zone-secondly", "zone-hourly"])
+@pytest.mark.parametrize("name", [*REFUSED_RULES, "zone-secondly", "zone-hourly"])
+async def test_an_impossible_rule_is_not_stored(calendar: CalendarClient, name: str) -> None:
+    await calendar.put("choir", CHOIR)
+    if name in REFUSED_RULES:
+        await calendar.put(name, f"DTSTART:20300305T120000Z\n{REFUSED_RULES[name]}", status=400)
+    else:
+        lines = f"DTSTART;TZID={name}:20200305T120000\nRRULE:FREQ=DAILY;UNTIL=20310101T000000Z"
+        await calendar.put(name, lines, build_zone(name, f"FREQ={name[5:].upper()}"), status=400)
+    assert (await calendar.send("GET", f"/group/calendar/{name}.ics"))[0] == 404
+    (choir,) = await calendar.list_events()
+    assert len(choir["occurrences"]) == 4
+
+
+@pytest.mark.parametrize("name", HOSTILE_RULES)
 async def test_a_hostile_rule_hides_no_other_event_and_can_be_deleted(
     calendar: CalendarClient, name: str
 ) -> None:
     await calendar.put("choir", CHOIR)
-    if name in HOSTILE_RULES:
-        await calendar.put(name, f"DTSTART:20300305T120000Z\n{HOSTILE_RULES[name]}")
-    else:
-        lines = f"DTSTART;TZID={name}:20200305T120000\nRRULE:FREQ=DAILY;UNTIL=20310101T000000Z"
-        await calendar.put(name, lines, build_zone(name, f"FREQ={name[5:].upper()}"))
+    await calendar.put(name, f"DTSTART:20300305T120000Z\n{HOSTILE_RULES[name]}")
     status, found = await calendar.send("REPORT", "/group/calendar/", data=QUERY, headers={"Depth": "1"})
     assert status == 207 and "choir.ics" in found
     events = {event["form"]["title"]: event for event in await calendar.list_events()}
     assert len(events["choir"]["occurrences"]) == 4
-    assert name not in HOSTILE_RULES or "repeats too often" in events[name]["problem"]
+    assert "repeats too often" in events[name]["problem"]
     deletion = events[name]["address"] | {"zone": "UTC", "deleted": True}
     assert (await calendar.send("POST", "/.web/events", json=deletion))[0] == 204
     assert len(await calendar.list_events()) == 1

@@ -151,6 +151,19 @@ class SharedFolderProvider(DAVProvider):
 PROVIDER = SharedFolderProvider()
 
 
+class SingleShare:
+    """Stands in for `WsgiDAVApp`, which WsgiDAV asks about the shares that are mounted inside another."""
+
+    def resolve_provider(self, path):
+        return "/", PROVIDER
+
+    def has_share_below(self, provider, path, *, ignore_assets=False):
+        return False
+
+    def is_in_nested_share(self, provider, path):
+        return False
+
+
 def locate_url(url):
     return locate(unquotep(urlsplit(url, allow_fragments=False).path))
 
@@ -252,6 +265,11 @@ class SharedFolderServer(RequestServer):
 
     def _check_write_permission(self, resource, depth, environ):
         shared_folder.require_unlocked(resource.location, identify(environ))
+
+    def _write_transaction(self, resource, environ, **options):
+        if resource is not None:  # WsgiDAV's own refusal would not say who has the lock.
+            self._check_write_permission(resource, "0", environ)
+        return super()._write_transaction(resource, environ, **options)
 
     def do_GET(self, environ, start_response):
         is_head = environ["REQUEST_METHOD"] == "HEAD"
@@ -383,6 +401,7 @@ def build_environ(client, chunks):
         "PATH_INFO": f"/{client.vpath}",
         "CONTENT_LENGTH": str(len(body)),
         "wsgi.input": io.BytesIO(body),
+        "wsgidav.app": SingleShare(),
         "wsgidav.auth.user_name": client.uname,
         "wsgidav.config": {"block_size": BLOCK_BYTES, "add_header_MS_Author_Via": True},
         "wsgidav.provider": PROVIDER,
