@@ -64,12 +64,11 @@ HOSTILE_RULES = {
     "no-second-match-hourly": "RRULE:FREQ=HOURLY;BYSETPOS=2",
     "never-that-weekday": "RRULE:FREQ=HOURLY;INTERVAL=168;BYDAY=MO",
     "many-positions": f"RRULE:FREQ=YEARLY;BYSETPOS={join_numbers(2, 366)}",
-    "many-values": f"RRULE:FREQ=DAILY;BYYEARDAY=2;BYMONTHDAY=1,{join_numbers(32, 9000)}",
     "excluded": "RRULE:FREQ=HOURLY\nEXRULE:FREQ=HOURLY",
 }
 REFUSED_RULES = {
     "february-30": "RRULE:FREQ=DAILY;BYMONTH=2;BYMONTHDAY=30",
-    "many-days-of-a-month": f"RRULE:FREQ=DAILY;BYMONTHDAY={join_numbers(32, 9000)}",
+    "many-values": f"RRULE:FREQ=DAILY;BYMONTHDAY={join_numbers(32, 9000)}",
 }
 """vobject refuses these before they are stored."""
 
