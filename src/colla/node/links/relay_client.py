@@ -43,6 +43,7 @@ from colla.model.keys import SecretKey
 from colla.model.relays import RelayProblem, split_relay_token
 from colla.node.links import RelayState
 from colla.node.links.address_discovery import AddressDiscovery, make_discovery_config
+from colla.node.links.endpoint import describe_error
 from colla.node.links.link import LinkTokenBucket
 from colla.node.links.packet_streams import BATCH_HEADER_BYTES
 from colla.node.links.relay_connection import PacketHandler, RelayConnection
@@ -355,6 +356,9 @@ class RelayClient:
                     await self._dial_nobody(self._endpoint)
             except (CollaError, TimeoutError) as error:
                 logger.warning("cannot use relays yet: %s", str(error) or "the loopback relay is slow")
+            except iroh.IrohError as error:
+                # A node that stops closes its endpoint before it leaves the relays.
+                logger.info("cannot dial the loopback relay: %s", describe_error(error))
             return self.is_loopback_connected
 
     async def _dial_nobody(self, endpoint: iroh.Endpoint) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import os
 
 import aiohttp
+import iroh
 import pytest
 from blake3 import blake3
 from support.waiting import eventually
@@ -50,6 +51,15 @@ async def test_unknown_key_is_not_admitted(relay, bind, monkeypatch) -> None:
     await eventually(lambda: relay.counters().refused > 0)
     assert relay.counters().clients == 0
     assert a.my_addresses() == (f"127.0.0.1:{a.port}",)
+
+
+async def test_relay_maintenance_tolerates_a_closed_endpoint(relay, bind) -> None:
+    """The relays outlive the endpoint while a node stops, because they carry its last packets."""
+    a, _ = await bind(1)
+    await a._endpoint.close()
+    assert not await a.connect_loopback_relay()
+    await a._discovery.set_relays([iroh.RelayConfig(url=f"http://127.0.0.1:{relay.port}/")])
+    await a._discovery._update_address("192.0.2.1:7000")
 
 
 async def test_relay_can_be_dropped_and_reused(relay, bind, register) -> None:
