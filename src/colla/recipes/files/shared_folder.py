@@ -60,14 +60,6 @@ class BoundedLockStorage(LockStorageDict):
             raise DAVError(HTTPStatus.SERVICE_UNAVAILABLE, "Too many files are locked. Try again later.")
         return super().create(path, lock)
 
-    def get_lock_list(self, path, *, include_children, **options):
-        # WsgiDAV removes expired locks from the very dictionary that it is searching, and then fails.
-        if include_children:
-            for key in list(self._dict):
-                if key.startswith("opaquelocktoken:"):
-                    self.get(key)
-        return super().get_lock_list(path, include_children=include_children, **options)
-
 
 LockStorageDict.LOCK_TIME_OUT_MAX = LOCK_S_MAX  # Its methods ignore the value of a subclass.
 LOCKS = LockManager(BoundedLockStorage())

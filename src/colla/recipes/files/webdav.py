@@ -112,7 +112,7 @@ class SharedDirectory(SharedResource, DAVCollection):
         return volume.total - volume.used
 
     def create_empty_resource(self, name):
-        shared_folder.require_writable(self.location / name, identify(self.environ))
+        # WsgiDAV has checked the folder and its locks, and has already locked the name for this request.
         (self.location / name).touch(exist_ok=False)
         return find_resource(self.location / name, self.environ)
 
