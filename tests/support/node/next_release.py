@@ -9,12 +9,13 @@
 | A message, a kind of record and a topic | Greetings |
 | A removal or revocation with an unknown part | Every removal of a member, and every revoked invite |
 
-It also raises the protocol. The old release has the checkout's Python, and the next one has conda-forge's.
+It also raises the protocol. The old release has the oldest supported Python, and the next one the newest.
 """
 
 from __future__ import annotations
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -186,14 +187,27 @@ EDITS: tuple[SourceEdit, ...] = (
 )
 
 
+def _install_oldest_builder(prefix: Path) -> Path:
+    """Install the oldest supported Python with the packages that build a bundle, and return its program."""
+    bootstrap = runpy.run_path(str(ROOT / "tools" / "bootstrap.py"))
+    create = ["micromamba", "create", "--yes", "--quiet", "--prefix", prefix, "--channel", "conda-forge"]
+    subprocess.run([*create, f"python={bootstrap['PYTHONS'][0]}", "pip"], check=True)
+    python = prefix / "bin" / "python3"
+    requirements = bootstrap["select_entries"](*bootstrap["BUILDER_PACKAGES"])
+    bootstrap["install_with_pip"]([str(python), "-m", "pip"], requirements)
+    return python
+
+
 def build_releases(directory: Path) -> tuple[Path, Path]:
     """Build the installers of the checkout and of its next release, and return them in that order."""
     old = directory / "old.sh"
     base = directory / "base.sh"
-    command = [sys.executable, ROOT / "tools" / "bundle.py"]
+    script = ROOT / "tools" / "bundle.py"
+    old_python = _install_oldest_builder(directory / "builder")
     # Without micromamba, a bundle gets the Python that builds it, as in `make install`.
     paths = [path for path in os.get_exec_path() if not Path(path, "micromamba").exists()]
-    subprocess.run([*command, old], check=True, env=os.environ | {"PATH": os.pathsep.join(paths)})
-    subprocess.run([*command, base], check=True)
+    environment = os.environ | {"PATH": os.pathsep.join(paths), "PYTHONPATH": str(ROOT / "src")}
+    subprocess.run([old_python, script, old], check=True, env=environment)
+    subprocess.run([sys.executable, script, base], check=True)
     assert read_bundle_header(old).python != read_bundle_header(base).python, "both have the same Python"
     return old, derive_bundle(base, directory / "next.sh", NEXT_VERSION, EDITS, new_files=NEW_FILES)
