@@ -429,6 +429,7 @@ async def test_an_upload_whose_space_is_taken_meanwhile_is_removed_and_can_be_re
     await page.tab.get_by_text("There is not enough space for film.bin").wait_for()
     await page.tile("film.bin").wait_for(state="detached")
     await page.read_text("full")
+    await page.tap("OK")  # Until this button appears, the uploader ignores a file that is chosen again.
     await send(album, "album", "DELETE", "/other?permanent")
     await page.upload([film])
     assert await page.download("film.bin") == film.read_bytes()
