@@ -168,15 +168,23 @@ def lock(*, upgrade: bool) -> None:
 def make_venv(venv: Path, *, replace: bool) -> None:
     """Create an environment with this Python, unless there is one.
 
-    A working environment of another Python is kept, unless `replace` is set or it was never complete.
+    A working environment of another Python is kept, unless `replace` is set, it was never complete, or its
+    Python is too old for colla.
     """
     python = locate_program(venv, "python")
     has_this_python = Path(python).resolve() == Path(sys.executable).resolve()
-    may_differ = not replace and (venv / STAMP_NAME).exists()
+    may_differ = not replace and (venv / STAMP_NAME).exists() and not is_too_old(python)
     if (has_this_python or may_differ) and read_python_version(python):
         return
     log(f"creating {venv.relative_to(ROOT)} with Python {sysconfig.get_python_version()} ({sys.executable})")
     run([sys.executable, "-m", "venv", "--clear", "--without-pip", str(venv)])
+
+
+def is_too_old(python: str) -> bool:
+    """Return whether `python` is older than every version in `PYTHONS`. It is False if that does not run."""
+    found = re.search(r" 3\.(\d+)", read_python_version(python))
+    oldest_minor = int(PYTHONS[0].removeprefix("3."))
+    return found is not None and int(found[1]) < oldest_minor
 
 
 def locate_program(venv: Path, name: str) -> str:

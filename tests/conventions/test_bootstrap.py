@@ -76,16 +76,22 @@ def test_a_missing_wheel_is_reported_in_one_sentence_with_a_command(
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("is_named", "is_complete", "is_kept"), [(False, True, True), (True, True, False), (False, False, False)]
+    ("version", "is_named", "is_complete", "is_kept"),
+    [
+        ("3.99", False, True, True),
+        ("3.99", True, True, False),
+        ("3.99", False, False, False),
+        ("3.11", False, True, False),
+    ],
 )
 def test_an_environment_of_another_python_is_kept_only_if_it_works_and_no_python_is_named(
-    root: Path, tmp_path: Path, is_named: bool, is_complete: bool, is_kept: bool
+    root: Path, tmp_path: Path, version: str, is_named: bool, is_complete: bool, is_kept: bool
 ) -> None:
     shutil.copytree(root / "tools", tmp_path / "tools")
     make_venv = runpy.run_path(str(tmp_path / "tools" / "bootstrap.py"))["make_venv"]
     python = tmp_path / ".venv" / "bin" / "python"
     python.parent.mkdir(parents=True)
-    python.write_text("#!/bin/sh\necho cpython 3.99\n")
+    python.write_text(f"#!/bin/sh\necho cpython {version}\n")
     python.chmod(0o755)
     if is_complete:
         (tmp_path / ".venv" / ".installed").touch()
