@@ -19,7 +19,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 from types import FrameType
@@ -285,6 +285,14 @@ class UnexpectedSkipCheck:
             terminalreporter.section("skips that tests/support/nightly.py does not permit", red=True)
             terminalreporter.line("\n".join(self.unexpected))
         return outcome
+
+
+@pytest.fixture
+def without_collector() -> Iterator[None]:
+    """Turn the garbage collector off, so that whatever is in a reference cycle stays."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.fixture

@@ -191,6 +191,7 @@ class PoolSlot:
         """Give the slot back."""
         if self._leaf is not None:
             self._leaf = None
+            self.evict = lambda: None  # The callback refers to the holder, which refers to this slot.
             self._pool.root.remove(self.share, self)
             self._pool.unused.pop(self, None)
             self._pool.waiting.pop(self, None)
@@ -320,8 +321,9 @@ class FairPool:
 
 
 def _evict(slot: PoolSlot) -> None:
+    evict = slot.evict
     slot.release()
-    slot.evict()
+    evict()
 
 
 class PooledConnection(asyncio.Protocol):
@@ -383,6 +385,7 @@ class PooledConnection(asyncio.Protocol):
         if self._slot is not None:
             self._slot.release()
             self.protocol.connection_lost(exc)
+        self.protocol = asyncio.Protocol()  # The wrapped protocol usually refers to this one.
 
     def data_received(self, data: bytes) -> None:
         if self._slot is None:

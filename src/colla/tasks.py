@@ -18,6 +18,7 @@ installs a `TaskFailureLog` in both places, which thereby also sees failed callb
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
@@ -102,7 +103,7 @@ def spawn[T](
     """
 
     def on_done(task: asyncio.Task[T]) -> None:
-        del _running[task]
+        _release(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             report_failure(task.get_name(), error)
             if on_failure is not None:
@@ -112,6 +113,16 @@ def spawn[T](
     _running[task] = None
     task.add_done_callback(on_done)
     return task
+
+
+def _release(task: asyncio.Task[Any]) -> None:
+    """Stop holding a finished task, and let a canceled one drop its frames."""
+    del _running[task]
+    if task.cancelled():
+        # Until its result is read, the task keeps the traceback of its cancellation. That usually leads back
+        # to the task's owner, and the reference cycle would keep all their buffers until a full collection.
+        with contextlib.suppress(asyncio.CancelledError):
+            task.result()
 
 
 def spawn_linked[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -171,7 +182,7 @@ def spawn_awaited[T](work: Awaitable[T]) -> asyncio.Task[T]:
             raise
 
     def on_done(task: asyncio.Task[T]) -> None:
-        del _running[task]
+        _release(task)
         # If the task was canceled before its first step, it has not passed the cancellation on.
         if isinstance(work, asyncio.Future):
             work.cancel()
@@ -461,4 +472,8 @@ async def _run_until[T](return_when: str, awaitables: tuple[Awaitable[T], ...]) 
     async with TaskScope() as scope:
         tasks = [scope.spawn_awaited(work) for work in awaitables]
         done, _ = await asyncio.wait(tasks, return_when=return_when)
-        return tuple(task.result() for task in tasks if task in done)
+        try:
+            return tuple([task.result() for task in tasks if task in done])
+        finally:
+            # A task's exception refers to this frame, which must not refer back to it.
+            del tasks, done

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from random import Random
@@ -132,3 +133,14 @@ async def test_public_tunnels_give_way_to_members_and_services(limit: str, monke
     await others[0].abort()
     await (await open_as(ANONYMOUS_CALLER)).write(b"the slot was free again")
     await public[2].write(b"only two were evicted")
+
+
+@pytest.mark.usefixtures("without_collector")
+async def test_a_released_slot_lets_go_of_its_holder() -> None:
+    holder = asyncio.Event()
+    reference = weakref.ref(holder)
+    slot = FairPool(1).acquire(("share",), holder.set)
+    del holder
+    assert reference() is not None
+    slot.release()
+    assert reference() is None

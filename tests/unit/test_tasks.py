@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import gc
 import threading
+import weakref
 from collections.abc import AsyncIterator
 
 import pytest
@@ -150,3 +152,17 @@ async def test_log_never_quotes_the_input_of_failed_work(
     start_thread(lambda: int(cookie), "parser").join()
     assert caplog.text.count("\nValueError") == 4 and "secret" not in caplog.text
     assert "secret" not in LogFormatter().formatException((ValueError, ValueError(cookie), None))
+
+
+@pytest.mark.usefixtures("without_collector")
+async def test_work_that_fails_in_a_race_is_freed_at_once() -> None:
+    async def relay(buffer: asyncio.Queue[bytes]) -> None:
+        raise ConnectionResetError
+
+    buffer = asyncio.Queue[bytes]()
+    reference = weakref.ref(buffer)
+    with contextlib.suppress(ConnectionResetError):
+        await tasks.race(relay(buffer))
+    del buffer
+    await asyncio.sleep(0)  # The event loop holds the callback that has resumed this test.
+    assert reference() is None

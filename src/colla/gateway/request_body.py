@@ -92,6 +92,7 @@ async def _read_chunk(request: web.BaseRequest) -> bytes:
     except TimeoutError:
         raise UploadFailedError("the client stopped sending") from None
     except (ConnectionError, web.RequestPayloadError, HttpProcessingError) as error:
+        error.__traceback__ = None  # The request keeps this error, whose traceback refers to the request.
         raise UploadFailedError(f"the client's connection failed ({type(error).__name__})") from None
 
 

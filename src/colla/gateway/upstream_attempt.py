@@ -306,7 +306,8 @@ class UpstreamAttempt:
         """
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-        self._chunks.clear()  # The attempt is in a reference cycle with its owner, so it is freed late.
+        self._chunks.clear()
+        self.notify = do_nothing  # The callback refers to the owner, which refers to this attempt.
         sending = self._sending
         connection = self._connection
         self._sending = self._connection = None
@@ -415,7 +416,7 @@ class UpstreamAttempt:
                 await write(self._request.body)
             self._request_complete = True
         except UploadFailedError as error:
-            self.failure = error
+            self.failure = error.with_traceback(None)  # The traceback refers to this attempt.
             await connection.stream.abort()
         except OSError:
             # A replica that rejects a body responds and closes. Its response decides the outcome, not this
