@@ -408,7 +408,8 @@ async def restore_backup(
         if restored.untrusted_repository and context.out.can_ask:
             restored = await _offer_to_continue(context, client, request.source, restored)
     backups = (
-        f"It has no backups of its own until you run `colla backup enable {service.name} --to REPOSITORY`."
+        "It does not continue those backups. Unless you have enabled backups with `--all`, it has none until "
+        f"you run `colla backup enable {service.name} --to REPOSITORY`."
     )
     if restored.repository:
         backups = f"Its backups go on to {restored.repository}."

@@ -45,7 +45,7 @@ const labels = {
   running: 'It is running.',
   notRunning: reason => `It is not running yet${reason ? `: ${reason}` : ''}.`,
   continues: place => `Its backups go on (${place}).`,
-  noBackups: 'It has no backups until you turn them on.',
+  noBackups: 'Unless all your apps are backed up, it has no backups until you turn them on.',
   trust: 'Continue the backups there',
   confirmTrust: 'Did you save that recovery file yourself, and should new backups go there?',
   elsewhere: 'Look in another place',
