@@ -376,9 +376,10 @@ def test_all_nodes_agree_after_an_acceptance_in_a_partition(group: SimGroup, eve
 def test_the_event_of_a_transfer_names_a_giver_who_has_left(group: SimGroup) -> None:
     ada, ben = group.hosts[1:3]
     giver = group.get_owner(ada).name
+    receiver = group.get_owner(ben).name
     service = create(group, ada, "shop")
     offer(group, service, ada, ben)
     leave(group, ada)
     accept(group, service, ben)
     texts = [event.text for _, event in ben.notices if event.kind == "service_transferred"]
-    assert texts == [f"{giver} on {ada.name} transferred shop from {giver} to {group.get_owner(ben).name}"]
+    assert texts == [f"{receiver} accepted shop from {giver}, as {giver} on {ada.name} had offered"]

@@ -158,10 +158,13 @@ class OwnershipWatch:
         author = membership.author_of(transfer)
         assert author is not None, "only the records of known authors count"
         node = transfer.log.node
-        text = (
-            f"{_describe_signer(self._context, node, author.member)} transferred {before.name} from "
-            f"{membership.member_name(before.owner)} to {membership.member_name(owner)}"
-        )
+        signer = _describe_signer(self._context, node, author.member)
+        giver = membership.member_name(before.owner)
+        receiver = membership.member_name(owner)
+        if transfer is records.transfer or author.member == owner:
+            text = f"{signer} transferred {before.name} from {giver} to {receiver}"
+        else:  # The offer may be weeks old, and its signer may have left since.
+            text = f"{receiver} accepted {before.name} from {giver}, as {signer} had offered"
         self._context.outbox.notify("service_transferred", text, service=before.id, node=node)
 
     def _report_purge(self, before: _SeenService, now: Instant) -> None:
