@@ -15,6 +15,7 @@ from colla.api.services import FaultToleranceInfo
 from colla.core.contract.effects import SurveyServices
 from colla.core.contract.events import RuntimesChanged, StandbysChanged
 from colla.core.contract.views import ElectionKind
+from colla.core.members.requests import LeaveGroup
 from colla.core.services.fault_tolerance import (
     DomainAccess,
     GroupObservation,
@@ -530,7 +531,19 @@ async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
     group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
     group.crash(group[1])
     (cause,) = await find_causes(group)
+    assert (cause.code, cause.hint) == ("few_nodes", "")
+
+
+async def test_two_nodes_that_remain_of_three_are_told_that_both_must_stay_on() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=CONSISTENT)
+    group.run(30.0)
+    group.call(group[2], LeaveGroup())
+    group.run(2.0)
+    group.crash(group[2])
+    group.run(30.0)
+    (cause,) = await find_causes(group)
     assert cause.code == "few_nodes"
+    assert "must stay on too" in cause.hint
 
 
 @pytest.mark.parametrize(

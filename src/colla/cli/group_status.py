@@ -126,7 +126,9 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
     online = sum(node.status == "online" for node in report.nodes)
     by_status: dict[str, list[str]] = {}
     for node_report in report.nodes:
-        by_status.setdefault(format_node_status(node_report), []).append(node_report.name)
+        status = format_node_status(node_report)
+        # In a sentence about the group, "left" would read as if the node were gone for good.
+        by_status.setdefault("stopped" if status == "left" else status, []).append(node_report.name)
     unusual = "; ".join(f"{key}: {format_list(names)}" for key, names in by_status.items() if key != "online")
     remark = f" ({unusual})" if unusual else ""
     out.print_text(

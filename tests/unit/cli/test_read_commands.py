@@ -81,7 +81,7 @@ def test_status_shows_the_safety_of_each_service_and_each_cause(
     )
     node.respond("GET health", health)
     result = colla("status")
-    assert result.exit_code == 0 and "2 of 4 nodes online (offline: old; left: sold)" in result.stdout
+    assert result.exit_code == 0 and "2 of 4 nodes online (offline: old; stopped: sold)" in result.stdout
     assert "blog\trunning\tno spare" in result.stdout and "shop\tstopped\t–" in result.stdout
     cause, dependency = result.stderr.splitlines()[:2]
     assert cause.startswith("warning: A cause. Run `colla why blog") and "symptom" not in result.stderr

@@ -173,12 +173,21 @@ def _find_obstacle(
         return refusal
     if not is_about_volume and len(context.executors_for(service.id)) >= needed:
         return None
+    return _blame_few_nodes(service, volume, needed)
+
+
+def _blame_few_nodes(service: Service, volume: VolumeStatus | None, needed: int) -> Finding:
     too_few = f"Fewer than {'three' if needed > 2 else 'two'}"
+    hint = ""
+    if volume and needed > 2 and volume.min_replicas > 1:
+        hint = (
+            f"Writes need {volume.min_replicas} disks, so a computer that only has a copy must stay on too."
+        )
     if not service.specification.runs_on.allows_any:
         clause = f"{too_few} of the allowed nodes are available and usually on"
-        hint = "`colla service runs-on SERVICE --add MEMBER` allows more."
+        hint = f"{hint} `colla service runs-on SERVICE --add MEMBER` allows more nodes.".strip()
         return _blame(kinds.FEW_NODES, clause, Fix("invite_own_node"), hint=hint)
-    return _blame(kinds.FEW_NODES, f"{too_few} nodes are available and usually on", Fix("invite"))
+    return _blame(kinds.FEW_NODES, f"{too_few} nodes are available and usually on", Fix("invite"), hint=hint)
 
 
 def _find_full_laptops(context: Context, volume: VolumeStatus) -> Finding | None:
