@@ -25,7 +25,7 @@ install: $(BUILDER) ## install colla for the current user, as ~/.local/bin/colla
 	@PYTHONPATH=src $(BUILDER)/bin/python tools/bundle.py dist/install/colla.sh
 	@sh dist/install/colla.sh
 	@echo "Your invites install colla on computers like this one. For friends with a Raspberry Pi, Windows or a Mac,"
-	@echo "run 'make bundle', which needs micromamba (and nsis for Windows), and then the command that it prints."
+	@echo "run 'make bundle$(if $(PYTHON), PYTHON=$(PYTHON))', which needs micromamba (and nsis for Windows), and then the command that it prints."
 
 demo: $(INSTALLED) ## kill nodes under a wiki and a website, and watch both survive (VERBOSE=1, KEEP=1, SITE=directory, LONG=1)
 	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(filter-out 0 no false,$(LONG)),--long) \
