@@ -198,6 +198,10 @@ class VolumeHost:
             ReplicateToStandbys(SERVICE, self.volume_replica.ballot, tuple(host.node for host in standbys))
         )
 
+    async def wait_for_open_gate(self) -> None:
+        """Wait until a quorum follows this primary. Until then, a real gateway holds requests back."""
+        await eventually(lambda: self.volume_replica.gate.blocker is None)
+
     async def wait_replicated_to(self, *hosts: VolumeHost) -> None:
         """Wait until the hosts have acknowledged all writes, and have followed a checkpoint of them."""
 

@@ -49,6 +49,7 @@ async def service(
     async with three_hosts(tmp_path) as hosts:
         primary, *standbys = hosts
         await primary.become_primary(*standbys)
+        await primary.wait_for_open_gate()
         async with real_capture(primary, method=getattr(request, "param", "freeze")) as (data, _):
             server = FileServer(primary, standbys[0], data)
             server.ingest.on_replica_ready()

@@ -29,6 +29,7 @@ async def server(
     async with three_hosts(tmp_path) as (a, b, _):
         a.bytes_max = SIZE_BYTES
         await a.become_primary(b)
+        await a.wait_for_open_gate()
         async with real_capture(a, method=getattr(request, "param", "freeze")) as (data, _):
             server = FileServer(a, b, data)
             await eventually(lambda: server.ingest.sidecar_bytes_max == add_reserve(SIZE_BYTES))

@@ -78,6 +78,7 @@ async def server(tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch) -
                 DEFINITION, specification=replace(DEFINITION.specification, volume=volume)
             )
         await primary.become_primary(standby)
+        await primary.wait_for_open_gate()
         async with real_capture(primary, method=method, exclude=volume.exclude) as (data, _):
             made = FileServer(primary, standby, data)
             await eventually(lambda: made.ingest.sidecar_bytes_max == add_reserve(SIZE_BYTES))
