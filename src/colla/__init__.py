@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from colla.client.client import Client
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ["Client", "__version__"]
 
 

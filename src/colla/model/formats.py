@@ -13,7 +13,7 @@ import msgspec
 from colla.model.errors import CollaError
 
 FORMAT_VERSION_KEY: Final = "format_version"
-PEER_PROTOCOL_VERSION: Final = 19
+PEER_PROTOCOL_VERSION: Final = 20
 """The version of what nodes exchange. Raise it for a feature that other nodes must know."""
 OLDEST_PEER_PROTOCOL_VERSION: Final = 19
 """The oldest version that a peer may speak. It must stay at or below that of the previous minor release."""
