@@ -16,7 +16,7 @@ import functools
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +24,11 @@ import dashboard_kinds
 import environment_openapi
 import msgspec
 import reference_words as words
-import typer.main
+from interface import iter_commands
 
-from colla.cli.app import EXIT_CODE_MEANINGS, build_cli
+from colla.cli.app import EXIT_CODE_MEANINGS
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
-from colla.cli.command_table import COMMAND_GROUPS, COMMANDS
+from colla.cli.command_table import COMMAND_GROUPS
 from colla.cli.context import EXIT_CODES
 from colla.cli.help_text import format_argument, format_option, format_option_help
 from colla.environments import protocol, workload_api
@@ -158,19 +158,9 @@ def settings_table(struct: type[msgspec.Struct], descriptions: dict[str, str]) -
 # -- the command line ----------------------------------------------------------------------------------------
 
 
-def commands() -> Iterator[tuple[str, Any]]:
-    """Yield the full name and the Typer object of each command."""
-    root = typer.main.get_command(build_cli())
-    for path in COMMANDS:
-        found: Any = root
-        for name in path.split():
-            found = found.commands[name]
-        yield f"colla {path}", found
-
-
 def command_line() -> str:
     sections: dict[str, list[str]] = {}
-    for name, command in commands():
+    for name, command in iter_commands():
         noun = name.split()[1]
         title = f"colla {noun}\n\n{COMMAND_GROUPS[noun]}" if noun in COMMAND_GROUPS else "Other commands"
         sections.setdefault(title, []).append(command_section(name, command))

@@ -54,7 +54,7 @@ def test_unknown_generated_section_is_reported(tool: ModuleType) -> None:
 
 
 def test_every_command_has_a_section(tool: ModuleType) -> None:
-    names = [name for name, _ in tool.commands()]
+    names = [name for name, _ in tool.iter_commands()]
     assert "colla group create" in names and "colla deploy" in names and len(names) == len(set(names))
     text = tool.command_line()
     assert all(f"### {name}\n" in text for name in names)
