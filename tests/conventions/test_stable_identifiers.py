@@ -22,6 +22,8 @@ EXCEPTIONS = {
     "model/record.py:sign_record": "The signed bytes are what is stored and sent.",
     "model/mount_changes.py:hash_mounts": "It hashes no struct.",
     "node/dashboard/revision.py": "Only one process compares it.",
+    "node/domains/dns_providers.py:_make_version_6_info": "It lists its fields.",
+    "node/volumes/replica/stored_history.py": "It keeps only the fields that the stored bytes have.",
     "node/monitoring/history.py": "Only one process compares it.",
     "node/volumes/storage/sync_mark.py": "The checksum covers the bytes that the file keeps.",
     "node/volumes/storage/write_log.py": "The checksum covers the bytes that the file keeps.",

@@ -19,10 +19,12 @@ from support.waiting import eventually
 
 from colla import Client
 from colla.model.errors import CollaError
+from colla.model.record import TOPIC_CATALOG
 from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
 from colla.node.daemon import NodeDaemon
+from colla.node.storage.directory_version import DIRECTORY_VERSION
 from colla.node.storage.settings import SettingsStore
-from colla.node.volumes.replica.snapshot_entries import compute_snapshot_id
+from colla.node.volumes.replica.snapshot_entries import proves_snapshot_id
 from colla.node.volumes.transfer.tar import VolumeArchive
 
 pytestmark = pytest.mark.cluster
@@ -144,6 +146,21 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
             == "golden site"
         )
     assert not list(golden.path.rglob("*.corrupt-*"))
+    assert (golden.path / "format-version").read_text() == f"{DIRECTORY_VERSION}\n"
+
+
+@pytest.mark.extended
+async def test_a_node_keeps_its_votes_authors_and_signed_records(golden: GoldenDirectory) -> None:
+    with contextlib.closing(sqlite3.connect(golden.path / "group.db")) as database:
+        records = database.execute("SELECT payload FROM records WHERE topic = ?", (TOPIC_CATALOG,)).fetchall()
+    async with golden.run_node() as (node, _):
+        core = node.core
+        kept = [signed.payload for signed in core.context.durable.records.values()]
+        assert records and all(payload in kept for (payload,) in records)
+        notes = core.catalog.by_name("notes")
+        assert core.services.volumes.controllers[notes.id].voter.state.promised.node == core.identity.node
+        assert {author.name for author in notes.specification.authors} == {"anna"}
+        assert core.catalog.previous_specification(notes.id).version == 1
 
 
 @pytest.mark.extended
@@ -162,7 +179,9 @@ async def test_a_node_restores_the_golden_snapshots(golden: GoldenDirectory) -> 
         variables = await client.list_variables("notes")
         assert {variable.name: variable.value for variable in variables} == {"NOTE": "in the snapshot"}
         authors = node.core.catalog.by_name("notes").specification.authors
-        assert {author.name for author in authors} == {"anna"}
+        # Nothing proves who wrote the settings in a snapshot of data directory 6.
+        unknown = {""} if golden.source.name == "0000" else set()
+        assert {author.name for author in authors} == {"anna"} | unknown
 
 
 @pytest.mark.extended
@@ -174,8 +193,10 @@ async def test_a_golden_snapshot_still_proves_its_id(golden: GoldenDirectory) ->
         entries = node.volumes.get_history(service).entries
         assert entries
         for entry in entries:
-            state = (entry.version.position, entry.version.totals.digest, entry.definition.fingerprint)
-            assert compute_snapshot_id(service, *state) == entry.id
+            fingerprint = entry.version_6_fingerprint or entry.definition.fingerprint
+            position = entry.version.position
+            assert proves_snapshot_id(entry.id, service, position, entry.version.totals.digest, fingerprint)
+            assert not proves_snapshot_id(entry.id, service, position, bytes(32), fingerprint)
 
 
 @pytest.mark.extended

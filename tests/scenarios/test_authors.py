@@ -470,3 +470,29 @@ def test_a_secret_that_the_only_node_is_too_weak_for_is_not_recorded(weakness: s
     shop.group.run(120.0)
     assert isinstance(answer, RequestRefusal) and answer.code == "not_allowed"
     assert shop.is_running(shop.owner)
+
+
+def test_a_version_without_signatures_stays_its_creators_through_changes(shop: Shop) -> None:
+    """Data directory 6 stored none."""
+    shop.delegate()
+    shop.forge(shop.owner, signatures=(), authors=(), jobs={"clean": JobSpec("@daily", ("clean",))})
+    service = shop.owner.core.catalog.service(shop.id)
+    assert shop.is_running(shop.owner)
+    assert shop.owner.core.services.executor.check_job(service, service.specification, "clean") is None
+    shop.change(shop.owner, command=("serve", "--faster"))
+    assert shop.is_running(shop.owner)
+    shop.roll_back(shop.owner)
+    assert shop.read(shop.owner).command == ("serve",) and shop.is_running(shop.owner)
+
+
+@pytest.mark.parametrize("is_removal", [False, True])
+def test_a_delegate_gains_nothing_by_leaving_out_the_signatures(shop: Shop, is_removal: bool) -> None:
+    eve, other = map(shop.get_member, (shop.eve, shop.other))
+    shop.write(shop.owner, SetDelegates(shop.id, (eve, other)))
+    shop.forge(shop.eve, signatures=(), authors=(), command=("mine-coins",))
+    if is_removal:
+        shop.write(shop.other, SetAudience(shop.id, (shop.get_member(shop.owner).hex(),)))
+        shop.write(shop.owner, SetDelegates(shop.id, (eve,)))
+    else:
+        shop.change(shop.owner, stop_grace_s=9.0)
+    assert shop.read(shop.owner).command == ("mine-coins",) and not shop.is_running(shop.owner)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -119,6 +119,19 @@ def as_secret(variables: EncryptedVariables) -> EncryptedSecret:
     return EncryptedSecret(
         SECRET_NAME, secret_id, variables.keys, variables.ciphertext, 0, NodeId(b""), access=variables.access
     )
+
+
+def rename_version_6_keys(
+    keys: Mapping[bytes, bytes], known: Iterable[EncryptedVariables]
+) -> dict[bytes, bytes]:
+    """Return stored keys under today's IDs. Data directory 6 had other IDs for the `known` variables."""
+    renamed = {}
+    for variables in known:
+        wrapped = [(key.node, key.wrapped) for key in variables.keys]
+        access = (variables.access.runs_on, variables.access.delegates)
+        former_id = digest(encode_canonical((variables.tags, wrapped, variables.ciphertext, access)))[:16]
+        renamed[former_id] = as_secret(variables).id
+    return {renamed.get(key_id, key_id): key for key_id, key in keys.items()}
 
 
 def parse_values(plaintext: SecretText) -> dict[str, SaltedValue]:

@@ -46,8 +46,8 @@ def check_format_version(
     if found < supported:
         raise CollaError(
             "format_too_old",
-            f"{subject} was written by a development version of colla: it has format version {found}, and "
-            f"this colla reads only version {supported}.",
+            f"{subject} was written by a development version of colla: it has format version {found}, which "
+            f"this colla cannot convert to version {supported}.",
             f"{old_hint} The data was not changed.",
         )
     if found > supported:

@@ -231,11 +231,15 @@ def read_known_part(record: Record, body_type: Any, protocol: int) -> Record:
         body = apply_fallbacks(body, body_type)
         if is_too_new:
             body = drop_unknown(body, body_type)
-    if body is record.body and not is_too_new:
+    record = replace_body(record, body)
+    return msgspec.structs.replace(record, is_too_new=True) if is_too_new else record
+
+
+def replace_body(record: Record, body: bytes) -> Record:
+    """Return the record with `body` as what this node reads. Its signed bytes stay the same."""
+    if body is record.body:
         return record
-    return Record(
-        record.signed, msgspec.structs.replace(record.content, body=body), record.digest, is_too_new
-    )
+    return Record(record.signed, msgspec.structs.replace(record.content, body=body), record.digest)
 
 
 def verify_record(group: GroupId, signed: SignedRecord) -> Record:

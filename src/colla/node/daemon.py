@@ -126,6 +126,7 @@ from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, bu
 from colla.node.runner import CoreClient, CoreRunner
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
+from colla.node.storage.directory_version import write_directory_version
 from colla.node.storage.durable_files import has_free_space, ignore_disk_full, translate_disk_errors
 from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.storage.record_store import DATABASE, RecordStore
@@ -1095,6 +1096,7 @@ async def _open_resources(
         RecordStore.open, directory / DATABASE, node_events.publish, lambda: guard.get().check()
     )
     stack.push_async_callback(store.close)
+    write_directory_version(directory)
     guard.bind(
         DirectoryGuard(
             store.lock_path, lambda: abandon_directory(directory, node.get().replicas.list_replica_kinds())

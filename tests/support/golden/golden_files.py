@@ -85,6 +85,8 @@ GOLDEN = Path(__file__).parents[2] / "golden"
 SAMPLES_NAME = "samples.json"
 DATA_DIRECTORY_NAME = "data-directory.tar.gz"
 EXPECTED_NAME = "expected.json"
+CONVERTED_LABELS = ("local-entry/voter", "record/fallback", "record/specification")
+"""The samples of set `0000` that decode only after a conversion, which `test_directory_6.py` tests."""
 
 _TYPES: dict[str, Any] = {
     "announcement": NodeAnnouncement,
@@ -243,12 +245,19 @@ def codec_for(label: str) -> Any:
     return msgspec.json if label.startswith("json/") else msgspec.msgpack
 
 
+def load_set(name: str) -> dict[str, list[bytes]]:
+    """Return the encoded samples of one golden set, by label."""
+    stored = json.loads((GOLDEN / name / SAMPLES_NAME).read_bytes())
+    return {label: [bytes.fromhex(sample) for sample in samples] for label, samples in stored.items()}
+
+
 def load_samples() -> dict[str, list[list[bytes]]]:
     """Return the encoded samples by label: one list per golden set that has the label, oldest first."""
     found: dict[str, list[list[bytes]]] = {}
     for path in sorted(GOLDEN.glob(f"*/{SAMPLES_NAME}")):
-        for label, samples in json.loads(path.read_bytes()).items():
-            found.setdefault(label, []).append([bytes.fromhex(sample) for sample in samples])
+        for label, samples in load_set(path.parent.name).items():
+            if path.parent.name != "0000" or label not in CONVERTED_LABELS:
+                found.setdefault(label, []).append(samples)
     return found
 
 

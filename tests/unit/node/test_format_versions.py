@@ -26,6 +26,7 @@ from colla.node.storage.record_store import RecordStore
 from colla.node.storage.settings import read_settings
 from colla.node.storage.sqlite_salvage import WriteAheadLog
 from colla.node.volumes.storage.store import VolumeStore
+from colla.node.volumes.transfer.offline_export import export_store, find_volumes
 from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 from colla.volume_format.rows import STORE_VERSION
@@ -56,11 +57,37 @@ def directory(tmp_path: Path) -> Path:
 
 @other_versions
 async def test_data_directory_of_another_version_is_refused(directory: Path, version: int) -> None:
-    assert (directory / "format-version").read_text() == "7\n"
+    assert (directory / "format-version").read_text() == "8\n"
     (directory / "format-version").write_text(f"{version}\n")
     (directory / "node.key").write_text("a key in another format")
     with refused(directory, version, "move the directory away"):
         await NodeDaemon.open(directory)
+
+
+def add_store(directory: Path, version: int) -> Path:
+    path = directory / "volumes" / ("ab" * 16) / "store.db"
+    path.parent.mkdir(parents=True)
+    VolumeStore(path).close()
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        database.execute(f"PRAGMA user_version = {version}")
+    return path
+
+
+@pytest.mark.parametrize(("version", "store_version"), [(5, 8), (5, STORE_VERSION), (6, 9)])
+async def test_an_old_directory_names_the_export_only_if_that_reads_its_volumes(
+    directory: Path, tmp_path: Path, version: int, store_version: int
+) -> None:
+    (directory / "format-version").write_text(f"{version}\n")
+    store = add_store(directory, store_version)
+    before = read_files(directory)
+    with raises_code("format_too_old") as refusal:
+        await NodeDaemon.open(directory)
+    assert read_files(directory) == before
+    is_readable = store_version == STORE_VERSION
+    assert (f"colla volume export SERVICE FILE --from {directory}" in refusal.value.hint) == is_readable
+    (volume,) = find_volumes(store)
+    with contextlib.nullcontext() if is_readable else raises_code("format_too_old"):
+        await export_store(volume, "", tmp_path / "export.tar", lambda *_: None)
 
 
 def test_data_directory_without_any_version_is_refused(tmp_path: Path) -> None:

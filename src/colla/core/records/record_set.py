@@ -44,6 +44,7 @@ from colla.core.records.topic import (
     InventoryPage,
     LogFrontier,
     LogSegment,
+    RecordConverter,
     RecordQuota,
     RecordValidator,
     SegmentBatch,
@@ -134,6 +135,7 @@ class RecordSet:
         retention: StreamRetention | None = None,
         quota: RecordQuota = NO_QUOTA,
         body_types: BodyTypes | None = None,
+        convert: RecordConverter | None = None,
     ) -> None:
         """Start storing the records of `topic`, a category of metadata, and load those that are on disk.
 
@@ -147,10 +149,13 @@ class RecordSet:
             retention: If given, only each author's newest records are kept, within these limits.
             quota: The limits on each author's records.
             body_types: Decides a record's minimum protocol, and the known part of one that is too new.
+            convert: Returns today's form of a record's body. It must be pure, and never raise.
         """
         if topic in self._topics:
             raise InvariantViolationError(f"the topic {topic} is registered twice")
-        held = TopicRecords(topic, validate, body_types or {}, tombstone, self._config, retention, quota)
+        held = TopicRecords(
+            topic, validate, body_types or {}, tombstone, self._config, retention, quota, convert
+        )
         self._topics[topic] = held
         drops: list[DiskWrite] = []
         for (of_topic, slot), signed in self._durable.records.items():

@@ -33,6 +33,7 @@ from colla.model.record import (
     Stamp,
     parse_record,
     read_known_part,
+    replace_body,
 )
 
 NUMBER_MAX = 2**53
@@ -53,6 +54,7 @@ UNLIMITED = NUMBER_MAX
 
 
 RecordValidator = Callable[[Record], None]
+RecordConverter = Callable[[Record], bytes]
 BodyTypes = Mapping[str, Any]
 """The type of the body of each kind of record in a topic, where that is MessagePack."""
 ANY_KIND = ""
@@ -70,6 +72,7 @@ class TopicRecords:
             none.
         retention: If given, only the newest records of each log are kept, within these limits.
         quota: The limits on each author's records.
+        convert: If given, returns today's form of a record's body, which an earlier colla may have written.
     """
 
     def __init__(
@@ -81,8 +84,10 @@ class TopicRecords:
         config: RecordConfig,
         retention: StreamRetention | None,
         quota: RecordQuota,
+        convert: RecordConverter | None = None,
     ) -> None:
         self.name = name
+        self._convert = convert
         self.validate = validate
         self._body_types = body_types
         self.retention = retention
@@ -103,7 +108,7 @@ class TopicRecords:
         self._contents: bytes | None = None
 
     def read(self, record: Record) -> Record:
-        """Return a record as the views of this node get it, which differs only if a newer colla wrote it.
+        """Return a record as the views of this node get it, which differs only if another colla wrote it.
 
         Raises:
             ValueError: The body, or its known part, is invalid.
@@ -114,6 +119,8 @@ class TopicRecords:
 
     def read_unvalidated(self, record: Record) -> Record:
         """Like `read`, for a record that was validated before. Raises `ValueError` only if it is too new."""
+        if self._convert is not None:
+            record = replace_body(record, self._convert(record))
         return read_known_part(record, self._find_body_type(record.key), self._config.protocol_version)
 
     def _find_body_type(self, key: RecordKey) -> Any:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.views import MembershipView, NodeIdentity
 from colla.model.authorship import (
+    FILES_PART,
     Parts,
     drop_unused,
     find_signatures,
@@ -21,7 +22,7 @@ from colla.model.authorship import (
     sign_parts,
 )
 from colla.model.ids import MemberId, ServiceId
-from colla.model.service import Author, EncryptedSecret, Service, SignedSpecification
+from colla.model.service import Author, EncryptedSecret, PartSignature, Service, SignedSpecification
 from colla.model.service_settings import JOB_PREFIX
 
 SecretAuthors = Mapping[str, Sequence[Author]]
@@ -41,14 +42,22 @@ def verify_authors(
     specification: SignedSpecification,
     secret_authors: SecretAuthors,
     secrets: Sequence[EncryptedSecret] = (),
+    *,
+    is_owners_work: bool = False,
 ) -> SignedSpecification:
     """Return a stored version with the `authors` that its signatures prove, whatever it claims.
 
     Args:
         specification: The version, with its variables still encrypted.
         secrets: The secrets that a signature may have adopted in the place of their `secret_authors`.
+        is_owners_work: Whether the owner has created the service, never transferred it, and signed the record
+            of this version. If it has no signatures, as in data directory 6, she wrote all of its parts.
+            Only such a version stays without any, until its next change signs them.
     """
-    specification = mark_unsigned(specification)
+    if is_owners_work and not specification.signatures:
+        secret_authors = {**secret_authors, FILES_PART: [Author(owner, "program", FILES_PART)]}
+    else:
+        specification = mark_unsigned(specification)
     parts = list_parts(specification, secrets)
     signed = list_part_authors(
         service, specification.signatures, parts, lambda node: membership.last_owner_of(node)
@@ -67,13 +76,15 @@ def verify_earlier_version(
 
 
 def list_job_authors(
-    membership: MembershipView, service: ServiceId, specification: SignedSpecification, name: str
+    membership: MembershipView, service: Service, specification: SignedSpecification, name: str
 ) -> list[Author]:
     """Return who wrote the job `name` of a stored version, which must have that job."""
+    if specification is service.specification and not specification.signatures:
+        return [author for author in specification.authors if author.role == "program"]
     path = JOB_PREFIX + name
     parts = {path: list_parts(specification)[path]}
     signatures = mark_unsigned(specification).signatures
-    authors = list_part_authors(service, signatures, parts, membership.last_owner_of)[path]
+    authors = list_part_authors(service.id, signatures, parts, membership.last_owner_of)[path]
     return [describe_author(membership, author) for author in authors]
 
 
@@ -183,6 +194,14 @@ class VersionSigner:
             or any(author.member != self._member or author.is_adopted for author in authors[path])
         ]
 
+    def _sign_for_creator(self, service: Service) -> list[PartSignature]:
+        """Return a signature that keeps the creator the author of a version that has none, or nothing."""
+        current = service.specification
+        if current.signatures:
+            return []
+        coauthors = list_coauthors(current.authors, "program", self._member)
+        return [sign_parts(self._identity.secret, service.id, list_parts(current).values(), coauthors)]
+
     def _sign(
         self,
         service: Service,
@@ -193,7 +212,7 @@ class VersionSigner:
         is_adopted: bool = False,
     ) -> SignedSpecification:
         parts = list_parts(specification, service.secrets)
-        signatures = specification.signatures
+        signatures = (*self._sign_for_creator(service), *specification.signatures)
         if paths:
             digests = [parts[path] for path in paths]
             added = sign_parts(self._identity.secret, service.id, digests, coauthors, is_adopted=is_adopted)

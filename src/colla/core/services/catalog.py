@@ -249,7 +249,9 @@ class ServiceCatalog:
         current = ServiceSettings.from_service(self._entries[service].service)
         present = current.specification
         # The same program keeps its present authors, who may have adopted it since.
-        signatures = mark_unsigned(body.specification).signatures
+        # A version of data directory 6 has no signatures, and the update from it has signed its parts.
+        known = body.specification.signatures or present.signatures
+        signatures = mark_unsigned(msgspec.structs.replace(body.specification, signatures=known)).signatures
         if list_parts(body.specification) == list_parts(present):
             signatures = present.signatures
         earlier = msgspec.structs.replace(body.specification, signatures=signatures, authors=present.authors)

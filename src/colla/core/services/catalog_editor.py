@@ -68,6 +68,7 @@ from colla.core.services.catalog_records import (
 from colla.core.services.release_records import (
     KIND_FALLBACK,
 )
+from colla.model.authorship import mark_unsigned
 from colla.model.compatibility import too_new_error
 from colla.model.domains import check_domains
 from colla.model.errors import CollaError
@@ -720,7 +721,7 @@ class CatalogEditor:
         body = replace(
             body,
             claimed=body.claimed or remaining[0].stamp,
-            specification=restricted,
+            specification=mark_unsigned(restricted),
             origins=replace(body.origins, flags=tuple(sorted(flags))),
         )
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]

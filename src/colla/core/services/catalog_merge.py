@@ -235,10 +235,17 @@ def merge_service(
         _apply_default_size(records, body), version=version + revisions, runs_on=allowed_nodes.runs_on
     )
     secret_authors = _list_secret_authors(records, secrets)
+    is_owners_work = adopted is None and not release.reverted and bool(records.written_by(owner, valid[:1]))
     merged = Service(
         id=service,
         specification=verify_authors(
-            records.membership, service, owner, specification, secret_authors, secrets
+            records.membership,
+            service,
+            owner,
+            specification,
+            secret_authors,
+            secrets,
+            is_owners_work=is_owners_work,
         ),
         active=bool(wanted) and decode_activation(wanted[0].body).active,
         replicas=decode_replicas(replicas[0].body).count if replicas and not body.specification.volume else 1,

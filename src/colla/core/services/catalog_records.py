@@ -45,6 +45,7 @@ from colla.core.records.topic import (
     NUMBER_MAX,
     RecordQuota,
 )
+from colla.core.services.catalog_conversion import convert_specification
 from colla.core.services.name_claims import KIND_CONFIRMED, KIND_WITNESSED, NameBindingsBody
 from colla.core.services.release_records import (
     KIND_FALLBACK,
@@ -486,5 +487,16 @@ def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> No
     The store then validates each such record, and applies `quota` to limit how much authors may write.
     """
     record_set.register(
-        TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota, body_types=_BODY_TYPES
+        TOPIC_CATALOG,
+        check_record,
+        tombstone=KIND_TOMBSTONE,
+        quota=quota,
+        body_types=_BODY_TYPES,
+        convert=_convert_body,
     )
+
+
+def _convert_body(record: Record) -> bytes:
+    if record.key.kind not in (KIND_SPEC, KIND_BEFORE, KIND_FALLBACK):
+        return record.body
+    return convert_specification(record.body, is_fallback=record.key.kind == KIND_FALLBACK)

@@ -853,7 +853,7 @@ class Executor:
 
     def check_job(self, service: Service, version: SignedSpecification, name: str) -> AdmissionRefusal | None:
         """Like `check_command`, for those who wrote the job `name` of a version of the service."""
-        authors = list_job_authors(self._context.membership, service.id, version, name)
+        authors = list_job_authors(self._context.membership, service, version, name)
         return self.check_command(service, authors)
 
     def check_command(self, service: Service, authors: Sequence[Author]) -> AdmissionRefusal | None:

@@ -47,6 +47,7 @@ from colla.model.service import (
     AllowedNodes,
     Author,
     EncryptedSecret,
+    EncryptedVariables,
     SecretText,
     Service,
     SignedSpecification,
@@ -153,7 +154,9 @@ class SecretKeyring:
             if name.startswith(ENTRY_PREFIX):
                 service = ServiceId(bytes.fromhex(name.removeprefix(ENTRY_PREFIX)))
                 # An entry that cannot be decrypted is treated as missing, so the keys are requested again.
-                self._received[service] = self._open(service, entries[name])
+                keys = self._open(service, entries[name])
+                known = self._list_stored_variables(service)
+                self._received[service] = encrypted_variables.rename_version_6_keys(keys, known)
 
     def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
         existing = self._catalog.service(service)
@@ -292,12 +295,15 @@ class SecretKeyring:
             self._outbox.persist(StoreLocalEntry(_entry_name(service), own))
 
     def _list_variables(self, service: ServiceId) -> list[EncryptedSecret]:
+        return list(map(encrypted_variables.as_secret, self._list_stored_variables(service)))
+
+    def _list_stored_variables(self, service: ServiceId) -> list[EncryptedVariables]:
         """Return the encrypted variables of the current version and of those that may be restored."""
         if (existing := self._catalog.service(service)) is None:
             return []
         versions = (existing.specification, *self._catalog.list_rollback_targets(service))
         stored = dict.fromkeys(variables for version in versions for variables in version.encrypted_variables)
-        return list(map(encrypted_variables.as_secret, stored))
+        return list(stored)
 
     def _read_values(
         self, service: ServiceId, specification: SignedSpecification

@@ -12,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
+import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
 import aiohttp
+import msgspec
 from msgspec.structs import replace
 
 import colla
@@ -79,6 +81,12 @@ def _make_info(domain: str, provider: DnsProvider) -> bytes:
     return b"colla dns secret 1" + encode_canonical((domain, replace(provider, secrets=())))
 
 
+def _make_version_6_info(domain: str, provider: DnsProvider) -> bytes:
+    """Return what a node with data directory 6 has bound a secret to."""
+    fields = {name: getattr(provider, name) for name in ("kind", "server", "user", "name")}
+    return b"colla dns secret 1" + msgspec.msgpack.encode((domain, {**fields, "secrets": ()}))
+
+
 def encrypt_secret(domain: str, provider: DnsProvider, secret: str, nodes: Iterable[NodeId]) -> DnsProvider:
     """Return `provider` with `secret` encrypted for exactly these nodes."""
     info = _make_info(domain, provider)
@@ -91,11 +99,11 @@ def encrypt_secret(domain: str, provider: DnsProvider, secret: str, nodes: Itera
 
 def decrypt_secret(domain: str, provider: DnsProvider, node: NodeId, seed: bytes) -> str | None:
     """Return the secret, or None if it is not encrypted for the node with this id and key."""
-    try:
-        wrapped = dict(provider.secrets).get(node, b"")
-        return DecryptionKey(seed).unwrap(wrapped, _make_info(domain, provider)).decode()
-    except DecryptionError, UnicodeDecodeError:
-        return None
+    wrapped = dict(provider.secrets).get(node, b"")
+    for info in (_make_info(domain, provider), _make_version_6_info(domain, provider)):
+        with contextlib.suppress(DecryptionError, UnicodeDecodeError):
+            return DecryptionKey(seed).unwrap(wrapped, info).decode()
+    return None
 
 
 async def update_records(

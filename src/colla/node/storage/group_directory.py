@@ -41,6 +41,7 @@ from colla.model.ids import KEY_BYTES, GroupId, check_name
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
 from colla.model.text import ELSEWHERE
+from colla.node.storage.directory_version import write_directory_version
 from colla.node.storage.durable_files import path_exists, replace_file, translate_disk_errors
 from colla.node.storage.settings import (
     DEFAULT_GATEWAY_PORT,
@@ -52,7 +53,6 @@ from colla.node.storage.settings import (
     generate_key,
     read_key,
     read_settings,
-    write_directory_version,
     write_settings,
 )
 from colla.platforms.files import make_private, rename_over, sync_directory

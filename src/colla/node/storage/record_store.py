@@ -31,6 +31,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TypeAlias, assert_never
 
+import msgspec
+
 from colla.core.contract.effects import (
     DiskWrite,
     DropLocalEntry,
@@ -45,12 +47,17 @@ from colla.core.contract.events import Persisted, PersistFailed
 from colla.core.records.record_set import is_log_position_entry
 from colla.core.volumes.voter import ENTRY_PREFIX as VOTER_ENTRY_PREFIX
 from colla.files.bad_sectors import read_sectors
-from colla.model.errors import CollaError, disk_full_error
+from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
 from colla.node.storage.durable_files import ignore_disk_full, path_exists, translate_disk_errors
-from colla.node.storage.sqlite_salvage import WriteAheadLog, copy_for_salvage, readable_rows
+from colla.node.storage.sqlite_salvage import (
+    WriteAheadLog,
+    copy_for_salvage,
+    read_header_version,
+    readable_rows,
+)
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
 
@@ -306,7 +313,7 @@ class RecordStore:
             with translate_disk_errors(self._path):
                 if WriteAheadLog(self._path).has_lost_writes():
                     # A repair would rewrite a database of another format.
-                    self._check_version(_read_header_version(self._path))
+                    self._check_version(read_header_version(self._path))
                     raise _CorruptDatabaseError("its write-ahead log is corrupt")
         connection = self._connection = _connect(self._path)
         found = connection.execute("PRAGMA user_version").fetchone()[0]
@@ -324,7 +331,7 @@ class RecordStore:
             durable.records[topic.decode(), slot] = SignedRecord(payload, signature)
         for row in connection.execute(f"SELECT {_LOCAL_ENTRY_COLUMNS} FROM local_entries"):
             name, value = _verify_row(row)
-            durable.local_entries[name.decode()] = value
+            durable.local_entries[name.decode()] = convert_local_entry(name.decode(), value)
         return durable
 
     def _has_bad_sectors(self, error: BaseException) -> bool:
@@ -395,14 +402,15 @@ class RecordStore:
                 connection.close()
 
 
-def _read_header_version(path: Path) -> int:
-    """Return `user_version` without letting SQLite recover the file; 0 if it has no SQLite header.
-
-    Source: https://www.sqlite.org/fileformat.html, section 1.3.
-    """
-    with path.open("rb") as file:
-        header = file.read(64)
-    return int.from_bytes(header[60:], signed=True) if header.startswith(b"SQLite format 3\0") else 0
+def convert_local_entry(name: str, value: bytes) -> bytes:
+    """Return an entry in today's form. In data directory 6, a voter's ninth item was a position."""
+    if name.startswith(VOTER_ENTRY_PREFIX):
+        # The core decides what a malformed entry means.
+        with contextlib.suppress(*DECODE_ERRORS):
+            match msgspec.msgpack.decode(value):
+                case [*before, list(), exclusion, laptop_copies] if len(before) == 8:
+                    return msgspec.msgpack.encode([*before, exclusion, laptop_copies])
+    return value
 
 
 def _lock(path: Path) -> IO[str]:

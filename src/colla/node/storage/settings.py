@@ -22,6 +22,11 @@ from colla.model.contribution import ISOLATIONS, LAN_ADDRESS, NO_CONTRIBUTION, C
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
+from colla.node.storage.directory_version import (
+    DIRECTORY_VERSION_NAME,
+    advise_on_old_directory,
+    check_directory_version,
+)
 from colla.node.storage.durable_files import replace_file
 from colla.platforms import VOTES_BY_DEFAULT
 
@@ -29,15 +34,6 @@ NODE_KEY = NODE_KEY_NAME
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
 SETTINGS_VERSION = 3
-DIRECTORY_VERSION = 7
-"""The version of a group's data directory: its layout, and all files in it that have no version
-of their own.
-"""
-DIRECTORY_VERSION_NAME = "format-version"
-OLD_DIRECTORY_HINT = (
-    "Copy out its files with the version that wrote it. Then move the directory away, and create or join a "
-    "group again."
-)
 LOST_FILE_HINT = (
     "If the error stays, restore the file from a backup. Without one, run `colla group leave --force`, which "
     "archives the node's volumes, and join or create a group again. To get their files, run `colla volume "
@@ -123,13 +119,15 @@ def read_settings(directory: Path) -> NodeSettings:
             an error of `check_format_version`.
     """
     path = directory / SETTINGS_NAME
-    _check_directory_version(directory)
+    # The settings are read first, so this check protects all other files.
+    check_directory_version(directory)
     try:
         table = msgspec.toml.decode(decode_text(path.read_bytes()))
         # The owner may have deleted the key. Only the first format had no version in either file.
         default = SETTINGS_VERSION if (directory / DIRECTORY_VERSION_NAME).exists() else 1
         found = msgspec.convert(table.pop(FORMAT_VERSION_KEY, default), int)
-        check_format_version(path, found, SETTINGS_VERSION, OLD_DIRECTORY_HINT)
+        if found != SETTINGS_VERSION:
+            check_format_version(path, found, SETTINGS_VERSION, advise_on_old_directory(directory))
         _check_known_names(path, table)
         return msgspec.convert(table, NodeSettings)
     except FileNotFoundError:
@@ -144,28 +142,6 @@ def read_settings(directory: Path) -> NodeSettings:
     except DECODE_ERRORS as error:
         hint = f"Correct that line if you can. {LOST_FILE_HINT}"
         raise CollaError("bad_settings", f"{path} is invalid: {error}.", hint) from None
-
-
-def _check_directory_version(directory: Path) -> None:
-    """Refuse another format. The settings are read first, so this check protects all other files."""
-    path = directory / DIRECTORY_VERSION_NAME
-    try:
-        found = int(path.read_bytes())
-    except FileNotFoundError:
-        return
-    except (OSError, ValueError) as error:
-        raise CollaError(
-            "bad_settings",
-            f"The format version in {path} cannot be read: {error}.",
-            "Restore the file from a backup. If this version of colla has last run the node, you can instead "
-            f"replace it with one that contains {DIRECTORY_VERSION}.",
-        ) from None
-    check_format_version(f"The data directory {directory}", found, DIRECTORY_VERSION, OLD_DIRECTORY_HINT)
-
-
-def write_directory_version(directory: Path) -> None:
-    """Record the format version of a new data directory. Raises `CollaError` if the write fails."""
-    replace_file(directory / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
 
 
 def _check_known_names(path: Path, table: dict[str, Any]) -> None:

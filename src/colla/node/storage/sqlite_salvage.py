@@ -187,3 +187,13 @@ def _page_bytes(database: Path) -> int:
     with database.open("rb") as file:
         size = int.from_bytes(file.read(18)[16:], "big")
     return 65536 if size == 1 else max(size, 512)
+
+
+def read_header_version(path: Path) -> int:
+    """Return `user_version` without letting SQLite recover the file; 0 if it has no SQLite header.
+
+    Source: https://www.sqlite.org/fileformat.html, section 1.3.
+    """
+    with path.open("rb") as file:
+        header = file.read(64)
+    return int.from_bytes(header[60:], signed=True) if header.startswith(b"SQLite format 3\0") else 0

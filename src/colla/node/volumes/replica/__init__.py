@@ -13,6 +13,7 @@
 | `replica_space.py`, `standby_space.py` | whether a write fits here, and on the standbys |
 | `space_limiter.py`, `spools.py`, `trash.py` | the space of all volumes, uploads and deleted directories |
 | `read_view.py`, `snapshot_entries.py` | reading one version by path; the list of retained versions |
+| `stored_history.py` | decoding that list, also in the form of data directory 6 |
 | `invariants.py` | the checks before a write is stored, acknowledged or released |
 | `progress_meter.py`, `upload_limiter.py` | progress reports that extend deadlines; the upload rate |
 """

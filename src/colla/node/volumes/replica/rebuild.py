@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from colla.model.errors import DECODE_ERRORS
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
+from colla.node.volumes.replica.stored_history import decode_history
 from colla.node.volumes.storage import salvage
 from colla.node.volumes.storage.database import SPACE_FORMAT, decode_space, get_file_size, save_record
 from colla.node.volumes.storage.errors import UnreadableStoreError
@@ -168,14 +169,16 @@ class SalvagedStore:
         return combine_reached(reached, self.write_log.reached)
 
 
-def decode_record[RecordT](records: dict[int, bytes], record: int, default: RecordT) -> RecordT | None:
-    """Return one of the `records`, `default` if it has never been set, or None if it is lost."""
-    if record not in records:
-        return None
-    try:
-        return msgspec.msgpack.decode(records[record], type=type(default)) if records[record] else default
-    except DECODE_ERRORS:  # The store has another format.
-        return None
+def decode_records(records: dict[int, bytes]) -> tuple[StoreMetadata | None, HistoryRecord | None]:
+    """Return a store's metadata and its snapshots. Each is None if it is lost, or has another format."""
+    metadata = None
+    history = None
+    with contextlib.suppress(KeyError, *DECODE_ERRORS):
+        head = records[HEAD_RECORD]
+        metadata = msgspec.msgpack.decode(head, type=StoreMetadata) if head else StoreMetadata()
+    with contextlib.suppress(KeyError, *DECODE_ERRORS):
+        history = decode_history(records[HISTORY_RECORD])
+    return metadata, history
 
 
 @contextlib.contextmanager
@@ -214,8 +217,7 @@ def _try_salvage(path: Path, target: Path, attempt: _Attempt) -> Iterator[Salvag
         with contextlib.closing(StoreFile(path, attempt.log_use)) as file:
             records = file.read_records()
             salvage.copy_surviving_rows(file, connection, prefers_copies=attempt.prefers_copies)
-        metadata = decode_record(records, HEAD_RECORD, StoreMetadata())
-        history = decode_record(records, HISTORY_RECORD, HistoryRecord())
+        metadata, history = decode_records(records)
         versions = [entry.version for entry in history.entries] if history else []
         if metadata:
             head = metadata.head

@@ -125,6 +125,7 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
         name: What a person has called a manual snapshot, if anything.
         branch: What the core knows of a snapshot with the reason `diverged`.
         earlier_reason: Its reason before it took the place of a deleted `removal`.
+        version_6_fingerprint: If data directory 6 took it, the fingerprint that its `id` covers.
     """
 
     id: str
@@ -137,6 +138,7 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     branch: VolumeBranch | None = None
     earlier_reason: SnapshotReason | None = None
+    version_6_fingerprint: bytes = b""
 
     @property
     def original_reason(self) -> SnapshotReason:
@@ -182,3 +184,13 @@ def compute_snapshot_id(
     """
     state = (service, position, content_digest, fingerprint)
     return digest(encode_canonical(state)).hex()
+
+
+def proves_snapshot_id(
+    snapshot_id: str, service: ServiceId, position: VolumePosition, content_digest: bytes, fingerprint: bytes
+) -> bool:
+    """Return whether `snapshot_id` is the hash of this state, as today or as data directory 6 computed it."""
+    ballot = position.ballot
+    fields = ((ballot.epoch, ballot.term, ballot.node, ballot.nonce), position.number)
+    version_6_id = digest(encode_canonical((service, fields, content_digest, fingerprint))).hex()
+    return snapshot_id in (compute_snapshot_id(service, position, content_digest, fingerprint), version_6_id)

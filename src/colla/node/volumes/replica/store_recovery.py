@@ -27,6 +27,7 @@ from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica.rebuild import LossDecision, RebuildResult, finish_switch, rebuild_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.replica.stored_history import decode_history
 from colla.node.volumes.storage.errors import CorruptStoreError, translate_store_errors
 from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import VolumeStore
@@ -179,7 +180,7 @@ class StoreRecovery:
         with translate_store_errors(self._path), contextlib.ExitStack() as stack:
             store = VolumeStore(self._path, are_errors_lasting=are_errors_lasting, check=check)
             stack.callback(store.abandon)
-            history = store.load_history(HistoryRecord())
+            history = decode_history(store.read_history())
             stack.pop_all()
         return OpenedStore(store, history)
 

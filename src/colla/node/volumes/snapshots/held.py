@@ -494,7 +494,10 @@ def open_definition_keys(
     for secret in definition.encrypted_values:
         key = unwrap_content_key(identity.group, service, secret, identity.node, own_key)
         if key is None and (sealed := definition.keys.get(secret.id)):
-            key = open_keys(identity.group, service, sealed, identity.node, own_key).get(secret.id)
+            # It holds one key, which data directory 6 has sealed under another ID.
+            key = next(
+                iter(open_keys(identity.group, service, sealed, identity.node, own_key).values()), None
+            )
         if key is not None and decrypt_value(secret, key) is not None:
             keys[secret.id] = key
     for key_id in definition.keys.keys() & set(definition.key_values.service_key_ids):

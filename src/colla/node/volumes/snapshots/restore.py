@@ -36,7 +36,7 @@ from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.volumes.ingest.change_ingest import wait_at_gate
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
-from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, proves_snapshot_id
 from colla.node.volumes.replica.space_limiter import (
     STORE_COST,
     compute_available_space,
@@ -165,7 +165,9 @@ class VolumeRestore:
         volume_replica = self._volume_replica
         decoder = msgspec.msgpack.Decoder(SnapshotProof)
         proof = await FrameReader(stream, IDLE_TIMEOUT_S).read_frame(decoder, PROOF_BYTES_MAX)
-        if compute_snapshot_id(self._service, proof.position, proof.digest, proof.fingerprint) != snapshot_id:
+        if not proves_snapshot_id(
+            snapshot_id, self._service, proof.position, proof.digest, proof.fingerprint
+        ):
             raise bad_data_error("the node has offered another state than that snapshot")
         self._check_size_limit(size_bytes)
         await self.check_space_for_difference(size_bytes)
@@ -301,7 +303,8 @@ async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, st
         LinkError: The stream breaks off.
     """
     version = entry.version
-    proof = SnapshotProof(version.position, version.totals.digest, entry.definition.fingerprint)
+    fingerprint = entry.version_6_fingerprint or entry.definition.fingerprint
+    proof = SnapshotProof(version.position, version.totals.digest, fingerprint)
     await stream.write(encode_frame(proof))
     if await stream.read(len(READY)) == READY:
         await send_version(volume_replica, ReplicationChannel(stream, volume_replica.context.upload), version)

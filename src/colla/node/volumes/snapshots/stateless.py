@@ -23,6 +23,7 @@ from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, ServiceDefinition
+from colla.node.volumes.replica.stored_history import decode_history
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HOUR_S
@@ -91,10 +92,11 @@ class StatelessHistory(SnapshotHistory):
             header = msgspec.msgpack.decode(data, type=FormatHeader)
             check_format_version(self._path, header.format_version, FILE_VERSION)
             stored = msgspec.msgpack.decode(data, type=HistoryFile)
+            history = decode_history(msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])["history"])
         except DECODE_ERRORS as error:
             log.error("the snapshots in %s are corrupt: %s", self._path, error)
             return False
-        self._list = stored.history
+        self._list = history
         self._head = stored.head
         self._stored_clock_s = stored.clock_s
         self._clock_origin_s = self._boot_s() - stored.clock_s

@@ -611,9 +611,9 @@ class VolumeStore:
 
     # -- history, space and repairs -------------------------------------------------------------------------
 
-    def load_history[RecordT: msgspec.Struct | float](self, default: RecordT) -> RecordT:
-        """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
-        return self._load_record(HISTORY_RECORD, default)
+    def read_history(self) -> bytes:
+        """Return the MessagePack of the record that `set_history` has stored, or no bytes."""
+        return self.reader.read_record(HISTORY_RECORD) or b""
 
     def set_history(self, record: msgspec.Struct | None, clock_s: float) -> None:
         """Store the volume's clock, and its snapshots unless `record` is None. A server can read both."""

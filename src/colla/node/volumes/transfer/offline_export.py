@@ -22,14 +22,19 @@ import msgspec
 from colla.capture.protocol import DIRECTORY, PATH_BYTES_MAX, FileEntry, PageWrite
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
+from colla.node.storage.directory_version import (
+    COPY_OUT_HINT,
+    OLDEST_DIRECTORY_VERSION,
+    read_directory_version,
+)
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.replica.rebuild import SalvagedStore, decode_record, salvage_store
+from colla.node.volumes.replica.rebuild import SalvagedStore, decode_records, salvage_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.storage.memtable import LoggedContent, Memtable, is_shared_name
 from colla.node.volumes.storage.path_reader import iterate_shared_names, join_path, make_entry
 from colla.node.volumes.storage.salvage import StoreFile, undo_versions_after
 from colla.node.volumes.storage.scratch import ScratchTable
-from colla.node.volumes.storage.store import StoreMetadata, translate_store_errors
+from colla.node.volumes.storage.store import translate_store_errors
 from colla.node.volumes.storage.tree_repair import LOST_AND_FOUND, TreeRepair, choose_unused_name
 from colla.node.volumes.storage.write_log import LOG_SUFFIX
 from colla.node.volumes.transfer.tar import write_archive
@@ -40,8 +45,6 @@ from colla.volume_format.reader import ZERO_PAGE, CorruptRowError, StoreReader
 from colla.volume_format.rows import (
     BLOCK_PAGES,
     DAMAGED_FILES,
-    HEAD_RECORD,
-    HISTORY_RECORD,
     NEWEST,
     ROOT,
     STORE_FILE,
@@ -96,8 +99,8 @@ def _describe_store(path: Path) -> StoreSummary:
         return StoreSummary(service, str(path))
     with contextlib.closing(file):
         records = file.read_records()
-    metadata = decode_record(records, HEAD_RECORD, StoreMetadata())
-    history = decode_record(records, HISTORY_RECORD, HistoryRecord()) or HistoryRecord()
+    metadata, history = decode_records(records)
+    history = history or HistoryRecord()
     definition = history.definition or (history.entries[-1].definition if history.entries else None)
     volume = definition.specification.volume if definition else None
     return StoreSummary(
@@ -160,9 +163,11 @@ def _open_tree(
 ) -> _SalvagedTree:
     path = Path(volume.path)
     with contextlib.closing(StoreFile(path)) as file:
-        # A head that passes its checksum shows more than a number in the header, which has none.
-        if volume.size_bytes is None and (version := file.read_user_version()):
-            check_format_version(path, version, STORE_VERSION)
+        # The number in the header has no checksum, so it counts only if something else agrees with it.
+        if (volume.size_bytes is None or _is_in_old_directory(path)) and (
+            version := file.read_user_version()
+        ):
+            check_format_version(path, version, STORE_VERSION, COPY_OUT_HINT)
     scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="colla-export-")))
     found = stack.enter_context(salvage_store(path, scratch / "rows.db"))
     number = _find_snapshot(found, snapshot) if snapshot else found.head.number
@@ -191,6 +196,15 @@ def _open_tree(
         ):
             report(b"", f"The store's log ({LOG_SUFFIX}) is damaged, so the latest writes may be missing.")
     return _SalvagedTree(reader, memtable, report)
+
+
+def _is_in_old_directory(store: Path) -> bool:
+    """Return whether a store lies in a data directory of a version that had earlier stores."""
+    try:
+        version = read_directory_version(store.parent.parent.parent)
+    except CollaError:  # Damage to that file must not prevent an export.
+        return False
+    return version is not None and version <= OLDEST_DIRECTORY_VERSION
 
 
 def _find_snapshot(found: SalvagedStore, wanted: str) -> int:
