@@ -309,7 +309,8 @@ async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None
     snapshots = await eventually(lambda: cluster.list_snapshots("cellar"), "cellar has a snapshot")
     assert {holder.node for snapshot in snapshots for holder in snapshot.holders} == {"cellar"}
     assert not any(snapshot.can_restore for snapshot in snapshots)
-    exported = await cluster.colla(f"volume export wiki {cluster.base}", "cellar")
+    await cluster.colla(f"volume export wiki {cluster.base}", "cellar", code=1)
+    exported = await cluster.colla(f"volume export wiki@{snapshots[0].id} {cluster.base}", "cellar")
     assert "This is snapshot" in exported and "on cellar" in exported
     for line in (f"volume export wiki {cluster.base}", "restore wiki --clone"):
         await cluster.colla(line, "shed", code=1)

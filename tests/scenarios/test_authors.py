@@ -446,8 +446,8 @@ def test_a_snapshot_of_a_removed_members_service_keeps_its_author(shop: Shop) ->
     saved = verify_earlier_version(core.membership, shop.id, eve, saved)
     manifest = SimpleNamespace(origins=SettingOrigins(), secrets={})
     call = SimpleNamespace(core=core, submit=submit)
-    restored = asyncio.run(create_restored_service(call, saved, manifest, None, 0, 3))
-    shop.write(shop.owner, SetActive(restored, True))
+    restored = asyncio.run(create_restored_service(call, saved, "4f9a1c07", manifest, None, 0, 3))
+    shop.write(shop.owner, SetActive(restored, True, ends_restore=True))
     shop.group.run(40.0)
     serving = shop.group.get_serving_hosts(restored)
     assert serving and shop.owner not in serving

@@ -148,7 +148,7 @@ def test_volume_starts_where_its_first_data_is() -> None:
     group = start_group([LARGE] * 3)
     deploy_in_turn(group, group[0], 3)
     imported = prepare(group, group[0], 3, volume=replace(VOLUME, imports={"/data": 0}))
-    restored = replace(prepare(group, group[0], 4), is_restore=True)
+    restored = replace(prepare(group, group[0], 4), restore_source="4f9a1c07")
     for request in (imported, restored):
         service = group[0].core.catalog.service(group.call(group[0], request).service)
         assert service is not None

@@ -220,6 +220,7 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
         secrets: The names of the secrets that it got.
         untrusted_repository: Where its backups can go on if the user trusts a recovery file, or "". See
             `BackupEnableRequest`.
+        key_count: How many keys its key-value store got.
     """
 
     service: str
@@ -230,6 +231,7 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
     size_bytes: int = 0
     secrets: tuple[str, ...] = ()
     untrusted_repository: str = ""
+    key_count: int = 0
 
 
 class HostedRepositoryInfo(msgspec.Struct, frozen=True):

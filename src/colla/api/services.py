@@ -95,6 +95,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """The node to which it returns once that node is stable, or "" for none."""
     state: ServiceState = ServiceState()
     """What it is doing, why, and since when."""
+    is_unfinished: bool = False
+    """Whether it cannot start, because the restore or clone that created it has not ended."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

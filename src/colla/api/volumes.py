@@ -105,7 +105,7 @@ class VolumeRestoreResponse(msgspec.Struct, frozen=True):
             Empty if the volume had never been written.
         secrets: The names of the secrets whose values changed.
         findings: What was not restored.
-        key_count: How many keys of a snapshot were written to the key-value store.
+        key_count: How many keys were written to the key-value store.
         archive_bytes: The size of the files in an imported archive.
         archive_written_at_s: When the newest entry of that archive was changed (Unix time), or 0.
     """
@@ -132,6 +132,8 @@ class VolumeExportResponse(msgspec.Struct, frozen=True):
         secrets: The names of the secrets included in the archive.
         secrets_missing: The names of the secrets that were omitted because this node cannot decrypt them.
         note: Says where the archive has each directory of a pod's containers.
+        key_count: How many keys of the service's key-value store it has.
+        missing_key_count: How many it lacks, because the snapshot does or the caller may not read them.
     """
 
     path: str
@@ -140,6 +142,8 @@ class VolumeExportResponse(msgspec.Struct, frozen=True):
     secrets: tuple[str, ...] = ()
     secrets_missing: tuple[str, ...] = ()
     note: str = ""
+    key_count: int = 0
+    missing_key_count: int = 0
 
 
 class VolumeResizeRequest(msgspec.Struct, frozen=True):

@@ -145,8 +145,10 @@ async def enable_backups(
 ) -> None:
     """Schedule encrypted backups of a service, or of all your services.
 
-    Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
-    restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
+    Each backup holds the volume, the program, the settings, the secrets and the key-value store. Your own
+    nodes make them with restic.
+
+    With member:NAME, a node of that member stores them, and cannot read them. For S3, set
     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist. Your recovery
     file opens it; if you have none, the command prints the backup key. Repeat it to change the settings.
 
@@ -389,7 +391,8 @@ async def restore_backup(
     SERVICE is needed if the repository holds several services, and --id if several have had that name. This
     node tries every backup key that it has had, including those from a recovery file. If such
     a key opens the repository and the original service is gone, the new one continues its backups. The
-    command asks first if the repository or the key is only from a recovery file.
+    command asks first if the repository or the key is only from a recovery file. If a restore was
+    interrupted, repeat the command.
 
     Examples:
         colla backup restore --from member:ben
@@ -413,11 +416,12 @@ async def restore_backup(
     )
     if restored.repository:
         backups = f"Its backups go on to {restored.repository}."
+    keys = f", {format_count(restored.key_count, 'key')}" if restored.key_count else ""
     context.out.note(
         f"Restored {service.name} from backup {restored.backup.id[:ID_CHARS]} "
         f"({format_time(restored.backup.at_s)}). This brought back the program, "
-        f"{format_count(len(restored.secrets), 'secret')} and {format_size(restored.size_bytes)} of data. "
-        f"A backup has no key-value store. {backups}"
+        f"{format_count(len(restored.secrets), 'secret')}{keys} and {format_size(restored.size_bytes)} of "
+        f"data. {backups}"
     )
     context.out.print_result(restored, service.url or service.name)
 

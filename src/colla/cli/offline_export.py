@@ -55,4 +55,4 @@ async def export_stored_volume(context: CommandContext, source: Path, reference:
             details,
         )
     response = VolumeExportResponse(str(target), files, size_bytes)
-    context.out.print_result(response, f"{target}: {summary}, without the service's secrets.")
+    context.out.print_result(response, f"{target}: {summary}, without the service's secrets and keys.")

@@ -83,7 +83,7 @@ async def restore(
     back as a new service. If no node has a snapshot any more, use `colla backup restore`.
 
     Only members can open a clone, and it cannot reach other services or the Internet. Without WHEN, the
-    current data is cloned.
+    current data is cloned. If a restore or a clone was interrupted, repeat the command.
 
     Examples:
         colla restore wiki@yesterday
@@ -210,19 +210,26 @@ async def _restore_removed(context: CommandContext, client: Client, name: str) -
 async def _restore_archive(
     context: CommandContext, client: Client, name: str, archive: Path, *, yes: bool
 ) -> None:
-    await client.get_volume(name)  # A service without a volume is refused before the question.
-    context.out.note(f"{name} will be restored from {archive}. {UNDO_NOTICE}")
-    context.confirm("Restore it?", yes)
     before = await client.get_service(name)
+    has_volume = before.specification.volume is not None
+    notice = UNDO_NOTICE if has_volume else "It has no volume, so it gets only the keys and the secrets."
+    context.out.note(f"{name} will be restored from {archive}. {notice}")
+    context.confirm("Restore it?", yes)
     with context.out.show_progress(f"{name}: restoring"):
         outcome = await client.import_volume(name, archive)
         await wait_until_serving(context, client, before)
-    context.out.warn(*await _compare_with_snapshots(client, before, outcome.archive_bytes), *outcome.findings)
+    if has_volume:
+        context.out.warn(*await _compare_with_snapshots(client, before, outcome.archive_bytes))
+    context.out.warn(*outcome.findings)
     source = str(archive)
     if outcome.archive_written_at_s > 0:
         source += f" (last changed on {format_time(outcome.archive_written_at_s)})"
-    secrets = f" and the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
-    contents = f"This brought back {format_size(outcome.archive_bytes)} of data{secrets}."
+    parts = [f"{format_size(outcome.archive_bytes)} of data"] if has_volume else []
+    if outcome.key_count:
+        parts.append(format_count(outcome.key_count, "key"))
+    if outcome.secrets:
+        parts.append(f"the secrets {format_list(outcome.secrets)}")
+    contents = f"This brought back {_join_phrases(parts)}."
     context.out.print_result(outcome, f"Restored {name} from {source}.\n{contents}{_format_undo(outcome)}")
 
 
@@ -230,8 +237,10 @@ async def _clone_current(context: CommandContext, client: Client, name: str, clo
     size_bytes = (await client.get_volume(name)).size_bytes
     context.out.warn(*await _compare_with_snapshots(client, await client.get_service(name), size_bytes))
     with context.out.show_progress(f"{name}: cloning the current volume"):
-        clone = await client.get_service((await client.clone_volume(name, new_name=clone_name)).name)
+        change = await client.clone_volume(name, new_name=clone_name)
+        clone = await client.get_service(change.name)
         await wait_until_serving(context, client, clone, require_new=False)
+    context.out.warn(*change.findings)
     _print_clone(context, name, clone, f"It has the current {format_size(size_bytes)} of data.")
 
 
@@ -248,17 +257,11 @@ async def _list_restorable(client: Client, name: str, service_id: str) -> list[S
 
 
 async def _compare_with_snapshots(client: Client, service: ServiceInfo, size_bytes: int) -> list[str]:
-    """Return warnings about what a volume of this size, without the key-value store, does not bring back."""
-    name = service.name
-    key_count = (await client.get_volume(name)).key_count
-    snapshots = await _list_restorable(client, name, service.id)
-    warnings = []
-    if key_count or any(snapshot.key_count for snapshot in snapshots):
-        warnings.append(
-            f"The key-value store of {name} has {format_count(key_count, 'key')}, and stays as it is. "
-            f"The snapshots in `colla snapshot ls {name}` have earlier keys."
-        )
-    return warnings + suggest_fuller_state(snapshots, size_bytes, key_count)
+    """Return warnings about snapshots that have more than a volume of this size and the current keys."""
+    key_count = (await client.get_volume(service.name)).key_count
+    return suggest_fuller_state(
+        await _list_restorable(client, service.name, service.id), size_bytes, key_count
+    )
 
 
 def suggest_fuller_state(

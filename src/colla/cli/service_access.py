@@ -125,6 +125,8 @@ def check_active(report: ServiceInfo) -> None:
     """Raise `CollaError` (`inactive`) if the service in `report` is deactivated (stopped on purpose)."""
     if not report.active:
         hint = f"Its owner can start it with `colla start {report.name}`."
+        if report.is_unfinished:
+            hint = f"Its data has not fully arrived. `colla why {report.name}` says what to do."
         raise CollaError("inactive", f"{report.name} is not active.", hint)
 
 

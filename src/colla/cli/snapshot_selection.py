@@ -190,6 +190,8 @@ async def is_lost(client: Client, name: str) -> bool:
         if error.code != "not_found":
             raise
         service = None
+    if service and service.is_unfinished:
+        service = None
     if service and service.can_modify and service.specification.volume:
         return False
     snapshots = (await client.list_snapshots(name)).snapshots

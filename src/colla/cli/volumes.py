@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from colla.api.snapshots import SnapshotInfo
-from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
+from colla.api.volumes import VolumeExportResponse, VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_nodes, complete_services
 from colla.cli.context import CommandContext, poll_until
@@ -268,9 +268,10 @@ async def export_volume(
 ) -> None:
     """Export a service's volume to a tar archive, or get one file back from a snapshot.
 
-    Without @WHEN, the archive has the current data. An archive of the whole volume contains the service's
-    secrets unencrypted. You can also export any snapshot on this node, but without the secrets of another
-    member's service. If the service had no volume, the archive has its deployed files.
+    Without @WHEN, the archive has the current data, or the last snapshot of a service that was purged. An
+    archive of the whole volume contains the service's secrets and key-value store unencrypted. With @WHEN,
+    you can also export any snapshot on this node, but without those of another member's service. If the
+    service had no volume, the archive has its deployed files.
 
     With --from, colla saves what it can read, names what is damaged, and then exits with an error if anything
     was. WHEN must then be a snapshot's name or ID. Without SERVICE, it lists the volumes there.
@@ -334,7 +335,7 @@ async def _export_through_node(
     offline = []
     async with context.open_client() as client:
         snapshot = None
-        if when or await is_lost(client, name):
+        if when or await _is_purged(client, name):
             snapshot = await resolve_snapshot(context, client, name, when, node)
             context.out.note(f"This is {describe_snapshot(snapshot)} on {node or format_holders(snapshot)}.")
         elif path or node:
@@ -345,10 +346,8 @@ async def _export_through_node(
             if snapshot:
                 outcome = await client.export_snapshot(snapshot, target, path=path, node=node)
             else:
-                report = await client.get_volume(name)
-                outcome = await client.export_volume(name, target)
-                if not report.primary:
-                    offline = [item.node for item in report.replicas if not item.online]
+                offline = await _list_newer_nodes(client, name)
+                outcome = await _export_current(client, name, target)
     if offline:
         context.out.warn(
             f"This is the newest state among the online nodes. {format_list(offline)} may have a newer one."
@@ -360,11 +359,52 @@ async def _export_through_node(
             f"The archive lacks the secrets {format_list(outcome.secrets_missing)}. "
             "To include them, export on the owner's node where they were set."
         )
+    if outcome.missing_key_count:
+        context.out.warn(
+            f"The archive lacks {format_count(outcome.missing_key_count, 'key')} of the key-value store. "
+            "Only the service's owner gets them, and only as many as the snapshot had room for."
+        )
+    keys = f", {format_count(outcome.key_count, 'key')}" if outcome.key_count else ""
     secrets = f", and {format_count(len(outcome.secrets), 'unencrypted secret')}" if outcome.secrets else ""
     context.out.print_result(
         outcome,
-        f"{target}: {format_count(outcome.files, 'file')}, {format_size(outcome.size_bytes)}{secrets}.",
+        f"{target}: {format_count(outcome.files, 'file')}, {format_size(outcome.size_bytes)}{keys}{secrets}.",
     )
+
+
+async def _is_purged(client: Client, name: str) -> bool:
+    """Return whether only snapshots have the name, so that there is no current data."""
+    try:
+        await client.get_service(name)
+    except CollaError as error:
+        if error.code != "not_found":
+            raise
+        return await is_lost(client, name)
+    return False
+
+
+async def _list_newer_nodes(client: Client, name: str) -> list[str]:
+    """Return the offline nodes that may have a newer state of the volume than the online ones."""
+    if (await client.get_service(name)).specification.volume is None:
+        return []
+    report = await client.get_volume(name)
+    return [] if report.primary else [item.node for item in report.replicas if not item.online]
+
+
+async def _export_current(client: Client, name: str, target: Path) -> VolumeExportResponse:
+    try:
+        return await client.export_volume(name, target)
+    except CollaError as error:
+        if (
+            error.code not in ("not_allowed", "no_volume")
+            or not (await client.list_snapshots(name)).snapshots
+        ):
+            raise
+        hint = (
+            f"{error.hint} For an earlier state, choose one from `colla snapshot ls {name}`, and run "
+            f"`colla volume export {name}@ID`."
+        )
+        raise CollaError(error.code, error.message, hint) from None
 
 
 async def _choose_file_name(

@@ -760,6 +760,8 @@ class Service(msgspec.Struct, frozen=True):
     """The lowest protocol that understands all of its records in effect (see `model.compatibility`)."""
     is_too_new: bool = False
     """Whether that is above this node's. The other fields are then only the known part, and grant nothing."""
+    restore_source: str = ""
+    """The ID of the backup, snapshot or service from which it is being filled. It cannot start meanwhile."""
 
     @property
     def pending_imports(self) -> list[str]:
@@ -895,6 +897,20 @@ def unset_secrets_message(service: Service) -> str:
         f"its secret{'' if is_single else 's'} {names} {'is' if is_single else 'are'} not set: run "
         f"`colla secret set {service.name} {' '.join(service.unset_secrets)}`"
     )
+
+
+def check_complete(service: Service) -> None:
+    """Raise `CollaError` (`not_ready`) if the data with which a service begins has not fully arrived."""
+    if service.restore_source:
+        raise CollaError(
+            "not_ready",
+            f"{service.name} is being restored or cloned, and its data has not fully arrived.",
+            "If that was interrupted, its owner must repeat the same command, which finishes it. To give up "
+            f"instead, run `colla rm {service.name} --purge`.",
+        )
+    if service.pending_imports:
+        text = f"The existing data of {service.name} is not copied completely."
+        raise CollaError("not_ready", text, "If the copy has stopped, repeat the deploy.")
 
 
 def held_back_message(service: Service) -> str:

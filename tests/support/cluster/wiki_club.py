@@ -155,3 +155,40 @@ async def start_club(tmp_path: Path) -> AsyncIterator[Club]:
 def read_archive(path: Path) -> dict[str, bytes]:
     with tarfile.open(path) as archive:
         return {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
+
+
+KEY_VALUE_PROGRAM = """
+import http.client, http.server, os, socket
+def ask(method, key, value=None):
+    connection = http.client.HTTPConnection("group")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.connect(os.environ["COLLA_GROUP_SOCKET"])
+    headers = {"X-Colla-Token": os.environ["COLLA_GROUP_TOKEN"]}
+    connection.request(method, "/v1/group/keys/" + key, value, headers)
+    return connection.getresponse()
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        values = [found.read() if (found := ask("GET", key)).status == 200 else b"-" for key in "abc"]
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b" ".join(values))
+    def do_POST(self):
+        key, value = self.rfile.read(int(self.headers["Content-Length"])).decode().split("=")
+        self.send_response(200 if ask("PUT" if value else "DELETE", key, value).status < 300 else 500)
+        self.end_headers()
+http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+"""
+
+
+async def write_keys(club: Club, *assignments: bytes) -> None:
+    for assignment in assignments:
+        await eventually(lambda assignment=assignment: club.request("attic", data=assignment))
+
+
+async def start_key_value_program(club: Club, has_volume: bool) -> None:
+    directory = club.base / "wiki"
+    directory.mkdir()
+    (directory / "app.py").write_text(KEY_VALUE_PROGRAM)
+    (directory / "colla.toml").write_text('command = "python3 app.py"\n')
+    await club.wait_until_connected()
+    await club.colla("attic", f"deploy {directory} {'--volume /data' if has_volume else ''}")

@@ -13,6 +13,7 @@ from support.sim.sim_groups import start_sim_group
 from colla.core.alerts.dismissals import DismissFindings
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, ServiceId
+from colla.model.service import VolumeSpec
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.backups.service import BackupService
@@ -63,7 +64,9 @@ async def test_a_backup_counts_only_at_another_site(
 async def list_warnings(owner: SimHost, name: str, destination: SimHost) -> list[Finding]:
     """Return the warnings about a service whose only volume replica is on `owner`."""
     backups = Mock()
-    backups.list_own_services.return_value = [owner.core.catalog.by_name(name)]
+    service = owner.core.catalog.by_name(name)
+    stateful = replace(service, specification=replace(service.specification, volume=VolumeSpec()))
+    backups.list_own_services.return_value = [stateful]
     backups.find_nearest_node.return_value = destination.node
     backups.awaits_default.return_value = False
     volume = Mock(replicas=[Mock(node=owner.node, role="voter")])

@@ -87,6 +87,7 @@ from colla.model.service import (
     Service,
     SettingOrigins,
     SignedSpecification,
+    check_complete,
 )
 from colla.model.service_settings import (
     ACCESS_SETTINGS,
@@ -154,6 +155,7 @@ class CatalogEditor:
         *,
         is_guarded: bool = True,
         encrypt: Callable[[Service, SignedSpecification], SignedSpecification] | None = None,
+        restore_source: str = "",
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
 
@@ -175,10 +177,11 @@ class CatalogEditor:
         body = SpecificationBody(
             nonce, None, specification, origins, release_id=release_id, is_guarded=is_guarded
         )
+        wanted = ActivationBody(active, int(active), restore_source=restore_source)
         return service, [
             (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
             (RecordKey(KIND_SPEC, service), encode_body(body)),
-            (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
+            (RecordKey(KIND_WANTED, service), encode_body(wanted)),
             (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origins.replicas))),
         ]
 
@@ -479,16 +482,19 @@ class CatalogEditor:
         revision = next_revision(self.catalog.count_access_revisions(service).runs_on)
         return AllowedNodesBody(runs_on, self._frontiers_of(service), origin, revision)
 
-    def activate(self, service: ServiceId, author: MemberId) -> RecordItems:
+    def activate(self, service: ServiceId, author: MemberId, *, ends_restore: bool = False) -> RecordItems:
         """Return the records that the caller must write to start the service in the whole group.
 
         They also take it out of the trash and raise its epoch, which invalidates all earlier fencing tokens.
         Activating a running service therefore forces a new election of its scheduler.
 
         Raises:
-            CollaError: `not_found`, `guest`, `not_owner`, or `not_allowed` if its owner has left.
+            CollaError: `not_found`, `guest`, `not_owner`, `not_allowed` if its owner has left, or `not_ready`
+                if it is still being restored.
         """
         existing = self._require_changeable_entry(service, author).service
+        if existing.restore_source and not ends_restore:
+            check_complete(existing)
         if self._membership.member(existing.owner) is None:
             message = f"{existing.name} cannot start, because its owner is no longer a member."
             raise CollaError(
@@ -497,7 +503,9 @@ class CatalogEditor:
         epoch = min(existing.epoch + 1, EPOCH_MAX)
         return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]
 
-    def deactivate(self, service: ServiceId, author: MemberId, trashed_ms: int = 0) -> RecordItems:
+    def deactivate(
+        self, service: ServiceId, author: MemberId, trashed_ms: int = 0, *, ends_restore: bool = False
+    ) -> RecordItems:
         """Return the records that stop the service's replicas without removing the service.
 
         A nonzero `trashed_ms` (Unix time in milliseconds) also moves the service to the trash.
@@ -506,7 +514,8 @@ class CatalogEditor:
             CollaError: `not_found` or `not_owner`.
         """
         existing = self.catalog.require_changeable(service, author, only_restricts=True)
-        wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms)
+        source = "" if ends_restore else existing.restore_source
+        wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms, source)
         return [(RecordKey(KIND_WANTED, service), encode_body(wanted))]
 
     def scale(self, service: ServiceId, replicas: int, author: MemberId, origin: str = FLAG) -> RecordItems:
@@ -614,7 +623,8 @@ class CatalogEditor:
         }
         if self._is_removed(existing.owner):
             # The offer may be older than the removal, which the acceptance must not undo.
-            bodies[KIND_WANTED] = encode_body(ActivationBody(False, existing.epoch, existing.trashed_ms))
+            stopped = ActivationBody(False, existing.epoch, existing.trashed_ms, existing.restore_source)
+            bodies[KIND_WANTED] = encode_body(stopped)
         bodies[KIND_SPEC] = encode_body(entry.make_body(same, existing.origins))
         bodies[KIND_HOSTS] = encode_body(merge_accepted_hosts(entry.records))
         bodies[KIND_ORIGIN] = encode_body(existing.origin)

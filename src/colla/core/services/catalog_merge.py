@@ -256,6 +256,7 @@ def merge_service(
         delegates=records.delegates,
         secrets=secrets,
         trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
+        restore_source=decode_activation(wanted[0].body).restore_source if wanted else "",
         activated_ms=wanted[0].stamp.wall_ms if wanted else 0,
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),

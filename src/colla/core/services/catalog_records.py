@@ -179,11 +179,15 @@ class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
 
     Each activation sets `epoch` one higher than any earlier record. `trashed_ms` is when the service was
     moved to the trash (Unix time in milliseconds), or 0.
+
+    `restore_source` is that of `Service`. It has no `Since`, because a node for which the service is too new
+    could not become the primary that receives the data.
     """
 
     active: bool
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
     trashed_ms: Annotated[int, Meta(ge=0, le=TRASHED_MS_MAX)] = 0
+    restore_source: Annotated[str, Meta(max_length=64)] = ""
 
 
 class ReplicaCountBody(msgspec.Struct, frozen=True, array_like=True):

@@ -68,7 +68,7 @@ class CreateService(WriteRequest, frozen=True):
     The core sets its owner and version. Response: `ServiceWritten`.
 
     `replicas` is the desired count, and `active` says whether to start the service at once.
-    `is_restore` says that this node is about to fill the volume, which then starts here if it can.
+    `restore_source` (see `Service`) says that this node will fill it. Its volume starts here if it can.
     """
 
     specification: SignedSpecification
@@ -76,7 +76,7 @@ class CreateService(WriteRequest, frozen=True):
     active: bool
     origins: SettingOrigins = SettingOrigins()
     release: ReleaseAction = "skip"
-    is_restore: bool = False
+    restore_source: str = ""
 
 
 class ModifyService(WriteRequest, frozen=True):
@@ -120,6 +120,8 @@ class SetActive(WriteRequest, frozen=True):
     """With a deactivation, when the service was moved to the trash (Unix time in milliseconds), or 0. It
     stays there until it is activated or removed.
     """
+    ends_restore: bool = False
+    """Whether all data of a service that was created with a `restore_source` has now arrived."""
 
 
 class SetReplicas(WriteRequest, frozen=True):
@@ -333,7 +335,7 @@ class ServiceRequests:
         origin = None
         if specification.volume is not None:
             specification, origin = self._apply_volume_defaults(
-                specification, None, is_restore=request.is_restore
+                specification, None, is_restore=bool(request.restore_source)
             )
         release_id = self._choose_release_id(request.release) or 0
         service, items = self._editor.create(
@@ -346,6 +348,7 @@ class ServiceRequests:
             release_id,
             is_guarded=request.release != "watch",
             encrypt=self._keyring.encrypt_variables,
+            restore_source=request.restore_source,
         )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
@@ -437,10 +440,10 @@ class ServiceRequests:
                 return self._update(request, me)
             case ForceFailover(node=node):
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)
-            case SetActive(active=active, trashed_ms=trashed_ms):
+            case SetActive(active=active, trashed_ms=trashed_ms, ends_restore=ends_restore):
                 if active:
-                    return self._editor.activate(service, me)
-                return self._editor.deactivate(service, me, trashed_ms)
+                    return self._editor.activate(service, me, ends_restore=ends_restore)
+                return self._editor.deactivate(service, me, trashed_ms, ends_restore=ends_restore)
             case SetReplicas(replicas=replicas):
                 return self._editor.scale(service, replicas, me)
             case ResizeVolume(size_bytes=size_bytes):

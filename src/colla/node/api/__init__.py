@@ -8,6 +8,7 @@ from typing import Any, Final
 from colla.node.api import (
     alerts,
     apps,
+    archives,
     audit,
     backups,
     dashboard,
@@ -54,6 +55,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *services.routes,
     *own_login.routes,
     *apps.routes,
+    *archives.routes,
     *release_phase.routes,
     *variables.routes,
     *jobs.routes,

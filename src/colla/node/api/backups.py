@@ -60,14 +60,18 @@ from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
+from colla.node.api.key_values import write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.unfinished_restores import discard_unfinished, find_unfinished
 from colla.node.api.unrunnable import describe_unrunnable, is_unrunnable, warn_about_unrunnable
 from colla.node.backups.backup_tree import (
     MANIFEST,
     BackupManifest,
+    check_restored_key_values,
     decode_manifest,
     find_restored_program,
     measure_restored_volume,
+    open_restored_key_values,
     read_restored_volume,
 )
 from colla.node.backups.host_client import HOSTED_ADDRESS, make_hosted_address
@@ -116,7 +120,8 @@ async def _make_target(
 
 async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
     """Return a warning for each of the member's volumes that is at one site and has no backup at another."""
-    services = [service for service in call.node.backups.list_own_services() if not service.trashed_ms]
+    own = call.node.backups.list_own_services()
+    services = [service for service in own if service.specification.volume and not service.trashed_ms]
     checked = await run_all(*(_check_backup_site(call, service) for service in services))
     return [warning for warnings in checked for warning in warnings]
 
@@ -241,7 +246,7 @@ async def _get_default_schedule(call: ApiCall[None]) -> BackupScheduleInfo:
     "default-backup-schedule", "recovery_file_untrusted", *_RESTIC_ERRORS, *WRITE_ERRORS, dashboard="write"
 )
 async def _enable_all_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
-    """Schedule backups of all the caller's services that have a volume, including later ones."""
+    """Schedule backups of all the caller's services that have a volume or keys, including later ones."""
     backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable_all(target, call.body.interval_s, trusts_file=call.body.trusts_recovery_file)
@@ -617,7 +622,7 @@ def adapt_specification(
     dashboard="write",
 )
 async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreResponse:
-    """Create and start a service from a backup, with its program, settings, secrets and volume."""
+    """Create and start a service from a backup, with its program, settings, secrets, volume and keys."""
     unreadable: list[Finding] = []
     repository, backups = await _find_backups(call, call.body.source, unreadable)
     if not call.body.id:
@@ -626,7 +631,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
     with _explain_unreadable(backup):
         manifest = decode_manifest(await repository.read_file(backups[backup], MANIFEST))
     name = check_name("service", call.body.name or manifest.specification.name)
-    taken = call.core.catalog.by_name(name)
+    taken = None if find_unfinished(call.core, name) else call.core.catalog.by_name(name)
     if taken and not (call.body.replace and taken.owner == call.core.context.require_member()):
         text = f"The group already has a service named {name}, possibly a removed one."
         hint = (
@@ -642,6 +647,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries, size_bytes = await asyncio.to_thread(measure_restored_volume, files)
+        keys = await asyncio.to_thread(check_restored_key_values, files, manifest)
         specification, warnings = adapt_specification(call, manifest, name, size_bytes, succeeds=succeeds)
         program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
         specification = replace(specification, object=program.object)
@@ -651,10 +657,16 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         volume = manifest.specification.volume
         stored_bytes = min(size_bytes, volume.max_size_bytes) if volume else 0
         specification = replace(specification, authors=_list_restored_authors(call, specification))
+        await discard_unfinished(call, name)
         async with _setting_aside(call, taken) as moved:
-            service = await create_restored_service(call, specification, manifest, tree, stored_bytes)
+            service = await create_restored_service(
+                call, specification, backup.id, manifest, tree, stored_bytes
+            )
+        if not keys.is_empty:
+            with open_restored_key_values(files) as key_file:
+                warnings += await write_key_values(call, service, name, key_file, keys)
     can_start = not is_unrunnable(call.core, specification)
-    written: ServiceWritten = await call.submit(SetActive(service, can_start))
+    written: ServiceWritten = await call.submit(SetActive(service, can_start, ends_restore=True))
     if not can_start:
         cause = describe_unrunnable(f"backup {backup.id[:8]}", specification)
         warnings.append(warn_about_unrunnable(name, cause, manifest.origins))
@@ -667,10 +679,11 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         (*unreadable, *notes, *moved, *warnings),
         size_bytes=size_bytes,
         secrets=tuple(sorted(manifest.secrets)),
+        key_count=keys.count,
     )
     # Whoever types a key may only be trying out a repository that is in use elsewhere.
     is_key_given = call.body.source.repository is not None and call.body.source.repository.backup_key
-    if succeeds and not is_key_given and specification.volume:
+    if succeeds and not is_key_given and (specification.volume or keys.count):
         return await _continue_backups(call, service, repository.target, response)
     return response
 
@@ -755,14 +768,18 @@ def _list_restored_authors(call: ApiContext, specification: SignedSpecification)
 async def create_restored_service(
     call: ApiCall[Any],
     specification: SignedSpecification,
+    source: str,
     manifest: BackupManifest,
     tree: TreeStream | None,
     size_bytes: int,
     replicas: int = 1,
 ) -> ServiceId:
-    """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
+    """Create the service with its secrets and its volume. After a failure, remove it again.
+
+    It cannot start until the caller ends its restore from `source` (see `Service.restore_source`).
+    """
     written: ServiceWritten = await call.submit(
-        CreateService(specification, replicas, False, manifest.origins, is_restore=True)
+        CreateService(specification, replicas, False, manifest.origins, restore_source=source)
     )
     service = Service(written.service, specification, False, 1)
     try:

@@ -9,14 +9,14 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Literal
 
 from msgspec.structs import replace
 
 from colla.api.snapshots import RestorePlan, SnapshotRestoreRequest
 from colla.api.volumes import VolumeRestoreResponse
 from colla.core.node import Core
-from colla.core.objects.names import SERVICES_DIRECTORY, ObjectNameBody, normalize_path
+from colla.core.objects.names import ObjectNameBody, normalize_path
 from colla.core.objects.requests import NameObject, PlaceObject
 from colla.core.objects.service_objects import open_content_key
 from colla.core.services.catalog import with_program
@@ -32,8 +32,10 @@ from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
 from colla.node.api.audience import warn_about_site_files
 from colla.node.api.backups import adapt_specification, create_restored_service
+from colla.node.api.key_values import make_undecryptable_error, warn_about_added_keys
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.snapshots import find_restorable_service, find_row, find_storing_nodes, resolve_holder
+from colla.node.api.unfinished_restores import discard_unfinished, is_name_free
 from colla.node.api.unrunnable import (
     describe_current_program,
     describe_unrunnable,
@@ -53,15 +55,12 @@ from colla.node.api.volumes import (
     wait_for_primary,
 )
 from colla.node.backups.backup_tree import BackupManifest
+from colla.node.objects.key_values import KEY_WRITERS, format_keys, get_key_directory
 from colla.node.objects.service import PLACE_TIMEOUT_S, no_capacity_error
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.held import may_restore
 from colla.node.volumes.snapshots.timeline import NodeReport, TimelineRow
 from colla.tasks import run_all
-
-KEY_WRITERS: Final = 8
-"""How many keys of a key-value store are restored at a time."""
-LISTED_KEYS_MAX: Final = 10
 
 routes = RouteTable()
 _ERRORS = ("choose_node", "not_owner", "name_taken", "bad_name", "too_large", "fetch_failed", *RESTORE_ERRORS)
@@ -220,8 +219,8 @@ def _make_plan(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore)
     else:
         action = "clone" if service or call.body.clone else "recreate"
         changes = ()
-        if core.catalog.by_name(name) is not None:
-            name = choose_clone_name(core, service.name if service else name)
+        if not is_name_free(core, name, prepared.row.short_id):
+            name = choose_clone_name(core, service.name if service else name, prepared.row.short_id)
         name = call.body.name or name
         check_name("service", name)
     if prepared.stop_cause:
@@ -239,7 +238,7 @@ def _list_changes(core: Core, prepared: PreparedRestore, service: Service) -> tu
         changes.append(f"the program with its settings (to version {definition.specification.version})")
     changes += [f"the secret {name}" for name in _find_changed_secrets(core, prepared, service)]
     if keys := [entry.path for entry in _list_changed_keys(core, service.id, definition)]:
-        changes.append(f"the key-value store ({_format_keys(keys)})")
+        changes.append(f"the key-value store ({format_keys(keys)})")
     return tuple(changes)
 
 
@@ -274,7 +273,7 @@ def _find_changed_secrets(core: Core, prepared: PreparedRestore, service: Servic
 
 
 def _list_changed_keys(core: Core, service: ServiceId, definition: ServiceDefinition) -> list[ObjectNameBody]:
-    directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
+    directory = get_key_directory(service)
     current = {
         binding.path.removeprefix(directory): (binding.object, binding.service_key)
         for binding in core.objects.names.list_key_values(service)
@@ -384,10 +383,10 @@ async def _clone(
         if current.keys() - prepared.secrets.keys() if author.role == "secret" else not settings:
             authors.append(author)
     specification = replace(specification, name=name, authors=tuple(authors))
-    clone = (await create_clone(call, specification, secrets, tree, prepared.size_bytes)).service
+    source = prepared.row.short_id
+    clone = (await create_clone(call, specification, source, secrets, tree, prepared.size_bytes)).service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
-    if not prepared.stop_cause:
-        await call.submit(SetActive(clone, True))
+    await call.submit(SetActive(clone, not prepared.stop_cause, ends_restore=True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings), key_count)
 
 
@@ -404,6 +403,7 @@ async def _recreate(
     specification, findings = adapt_specification(call, manifest, name, prepared.size_bytes)
     if call.body.clone:
         specification = isolate_clone(specification)
+    await discard_unfinished(call, name)  # It may hold the domains.
     if taken := [domain for domain in specification.domains if call.core.catalog.by_domain(domain)]:
         domains = tuple(domain for domain in specification.domains if domain not in taken)
         specification = replace(specification, domains=domains)
@@ -411,11 +411,10 @@ async def _recreate(
         findings.append(warn_about_service(name, kinds.DOMAIN_TAKEN, text))
     tree = call.node.snapshots.read(prepared.holder.node, ref)
     service = await create_restored_service(
-        call, specification, manifest, tree, prepared.size_bytes, definition.replicas
+        call, specification, prepared.row.short_id, manifest, tree, prepared.size_bytes, definition.replicas
     )
     key_count, key_findings = await _restore_key_values(call, prepared, service, name)
-    if not prepared.stop_cause:
-        await call.submit(SetActive(service, True))
+    await call.submit(SetActive(service, not prepared.stop_cause, ends_restore=True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), (*findings, *key_findings), key_count)
 
 
@@ -427,7 +426,7 @@ async def _restore_key_values(
     node = prepared.holder.node
     state = definition.key_values
     changed = _list_changed_keys(call.core, service, definition)
-    directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
+    directory = get_key_directory(service)
     keys = await call.node.snapshots.collect_keys(node, prepared.row.ref, definition) if changed else {}
     remaining = iter(changed)
     errors: dict[str, CollaError] = {}
@@ -443,18 +442,14 @@ async def _restore_key_values(
     await run_all(*(write_remaining() for _ in range(KEY_WRITERS)))
     findings = []
     if failed := sorted(errors):
-        text = f"These keys were not restored: {_format_keys(failed)}. {errors[failed[0]].message}"
+        text = f"These keys were not restored: {format_keys(failed)}. {errors[failed[0]].message}"
         hint = "Try again, or try a protected snapshot or that of another node."
         findings.append(warn_about_service(name, kinds.KEYS_MISSING, text, hint=hint))
     if state.omitted_count:
         text = f"The snapshot had no room for {state.omitted_count} of the keys, which were not restored."
         findings.append(warn_about_service(name, kinds.KEYS_OMITTED, text))
-    current = {
-        binding.path.removeprefix(directory) for binding in call.core.objects.names.list_key_values(service)
-    }
-    if added := sorted(current - {entry.path for entry in state.entries}):
-        text = f"These keys are not in the snapshot, and are still set: {_format_keys(added)}."
-        findings.append(warn_about_service(name, kinds.KEYS_ADDED, text))
+    restored = [entry.path for entry in state.entries]
+    findings += warn_about_added_keys(call, service, name, restored, "the snapshot")
     return len(state.entries) - len(errors), findings
 
 
@@ -467,7 +462,7 @@ async def _restore_value(
 ) -> None:
     content_key = open_content_key(binding, service_keys)
     if content_key is None:
-        raise CollaError("not_recipient", "The value could not be decrypted.", "Choose another snapshot.")
+        raise make_undecryptable_error()
     with call.node.objects.pinned(binding.object):
         await call.node.files.ensure_local(binding.object, node)
         placed = await call.node.core_client.submit(
@@ -476,11 +471,6 @@ async def _restore_value(
         if not placed.copies:
             raise no_capacity_error(placed)
         await call.submit(NameObject(binding, replace=True, content_key=SecretText(content_key.hex())))
-
-
-def _format_keys(keys: list[str]) -> str:
-    listed = ", ".join(map(repr, keys[:LISTED_KEYS_MAX]))
-    return listed if len(keys) <= LISTED_KEYS_MAX else f"{listed} and {len(keys) - LISTED_KEYS_MAX} more"
 
 
 def _warn_about_kept_settings(name: str, service: Service, prepared: PreparedRestore) -> list[Finding]:

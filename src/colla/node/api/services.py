@@ -85,6 +85,7 @@ from colla.model.service import (
     Service,
     SignedSpecification,
     VolumeSpec,
+    check_complete,
     check_secret_names,
 )
 from colla.model.service_settings import (
@@ -235,6 +236,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         can_modify=me is not None and may_change(core.membership, me, service.owner, *service.delegates),
         orphaned=core.membership.former_member(service.owner) is not None,
         purge_at_s=purge_at_s(service),
+        is_unfinished=bool(service.restore_source),
         runs_on=format_runs_on(node, service),
         audience=format_audience(core, service),
         can_use=me is not None and can_use(core, service, me),
@@ -296,11 +298,13 @@ def _require_active(core: Core, service: Service) -> None:
         return
     if ownerless := warn_about_owner(core, service):
         raise CollaError("inactive", ownerless.text, ownerless.advice)
+    if service.restore_source:
+        check_complete(service)
     hint = f"Run `colla start {core.display_name(service)}` to start it."
     raise CollaError("inactive", "The service is not active, so it has no replicas.", hint)
 
 
-@routes.get("services/{name}/why", "not_found", "inactive", "timeout", dashboard="read")
+@routes.get("services/{name}/why", "not_found", "inactive", "not_ready", "timeout", dashboard="read")
 async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     """Explain the placement of a service's replicas, including recent failures."""
     service = call.resolve_service()
@@ -854,6 +858,8 @@ async def _update_service(
         )
         raise CollaError("service_removed", f"{name} was removed, but still has its volume.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
+    if existing.restore_source:
+        check_complete(existing)
     _check_generated_secrets(body, existing)
     written = ServiceWritten(existing.id, 1)
     findings = list[Finding]()
@@ -941,7 +947,9 @@ def _merge_volume_spec(
     return msgspec.structs.replace(requested, consistency=consistency, consistency_source=source)
 
 
-@routes.post("services/{name}/activate", "not_allowed", *_SERVICE_WRITE_ERRORS, dashboard="write")
+@routes.post(
+    "services/{name}/activate", "not_allowed", "not_ready", *_SERVICE_WRITE_ERRORS, dashboard="write"
+)
 async def _activate(call: ApiCall[None]) -> ServiceChangeResponse:
     """Activate a service, so that the group keeps its replicas running."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, True)))

@@ -8,20 +8,16 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final, Literal
 
 from colla.api.snapshots import (
-    SnapshotExportRequest,
     SnapshotFileInfo,
     SnapshotFilesQuery,
     SnapshotFilesResponse,
 )
-from colla.api.volumes import VolumeExportResponse
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId
-from colla.model.volume_layout import VolumeLayout
-from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.api.snapshots import locate_snapshot
-from colla.node.api.volumes import READ_ERRORS, commit_at_end
+from colla.node.api.volumes import READ_ERRORS
 from colla.node.objects import ObjectStore
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.files import (
@@ -38,6 +34,7 @@ KIND_NAMES: Final[Mapping[int, Literal["file", "directory", "symlink"]]] = {
     DIRECTORY: "directory",
     SYMLINK: "symlink",
 }
+PROGRAM_PATHS: Final = (f"/{PROGRAM_DIRECTORY.decode()}",)
 
 routes = RouteTable()
 
@@ -60,38 +57,6 @@ async def _list_files(call: ApiCall[SnapshotFilesQuery]) -> SnapshotFilesRespons
         for entry in listed
     )
     return SnapshotFilesResponse(format_path(path), entries, format_path(next_after))
-
-
-@routes.post(
-    "snapshots/{id}/export",
-    "choose_node",
-    "not_a_file",
-    "target_exists",
-    "directory_missing",
-    "disk_full",
-    "canceled",
-    *READ_ERRORS,
-)
-async def _export(call: ApiCall[SnapshotExportRequest]) -> VolumeExportResponse:
-    """Export a snapshot, or one file or directory of it, to an unencrypted file on this node."""
-    from colla.node.volumes.transfer.tar import write_archive, write_subtree
-
-    target = parse_absolute_path(call.body.target)
-    node, request = await locate_snapshot(call, call.body.service_id, call.path["id"], call.body.node)
-    if path := parse_path(call.body.path):
-        async with open_path(call.node, node, request, path) as (top, subtree):
-            files, size_bytes = await write_subtree(target, top, commit_at_end(call, subtree))
-        return VolumeExportResponse(str(target), files, size_bytes)
-    definition, secrets = await call.node.snapshots.load_definition(node, request)
-    tree, paths = await open_export(call.node, node, request, definition)
-    note = VolumeLayout(definition.specification).describe_archive()
-    if call.body.path:
-        # The root directory has no secrets, like any other.
-        files, size_bytes = await write_archive(target, commit_at_end(call, tree), {}, paths)
-        return VolumeExportResponse(str(target), files, size_bytes, note=note)
-    files, size_bytes = await write_archive(target, commit_at_end(call, tree), secrets, paths)
-    missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
-    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing, note)
 
 
 @contextlib.asynccontextmanager
@@ -127,8 +92,13 @@ async def open_export(
     specification = definition.specification
     if specification.volume is not None:
         return node.snapshots.read(holder, request), specification.volume.stored_paths
-    await node.files.ensure_local(specification.object, holder)
-    return _read_program(node.objects, specification.object), (f"/{PROGRAM_DIRECTORY.decode()}",)
+    return await open_program(node, specification.object, holder), PROGRAM_PATHS
+
+
+async def open_program(node: NodeComponents, program: ObjectId, holder: NodeId) -> AsyncIterator[FileChange]:
+    """Fetch a service's deployed files, and return them as a tree in `PROGRAM_PATHS`."""
+    await node.files.ensure_local(program, holder)
+    return _read_program(node.objects, program)
 
 
 async def _read_program(objects: ObjectStore, program: ObjectId) -> AsyncIterator[FileChange]:

@@ -1,4 +1,4 @@
-"""API routes for volumes: status, replacing the contents, rollback, export and forced failover.
+"""API routes for volumes: status, replacing the contents, rollback, clones and forced failover.
 
 Every route works on any authorized node. An operation that needs a volume replica or the primary is sent to
 that node as an RPC.
@@ -7,7 +7,6 @@ that node as an RPC.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -20,10 +19,7 @@ from colla.api.services import RollbackRequest, RollbackResponse, ServiceChangeR
 from colla.api.volumes import (
     VolumeCloneRequest,
     VolumeConsistencyRequest,
-    VolumeExportRequest,
-    VolumeExportResponse,
     VolumeFailoverRequest,
-    VolumeImportRequest,
     VolumeReplicaInfo,
     VolumeRestoreResponse,
     VolumeStatusResponse,
@@ -47,24 +43,33 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.own_login import needs_setup_marker, require_setup, warn_about_setup
-from colla.model.service import Author, SecretText, Service, SignedSpecification, Specification, VolumeSpec
+from colla.model.service import (
+    Author,
+    SecretText,
+    Service,
+    SignedSpecification,
+    Specification,
+    VolumeSpec,
+    check_complete,
+)
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
 from colla.model.volume import (
     VolumeContents,
     VolumeReplicaStatus,
     VolumeStatus,
-    add_reserve,
     unsent_writes_warning,
 )
 from colla.model.volume_layout import VolumeLayout
 from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
-from colla.node.api.objects import parse_absolute_path
+from colla.node.api.key_values import open_spool, write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.unfinished_restores import discard_unfinished, is_name_free
 from colla.node.api.unrunnable import describe_unrunnable, is_unrunnable
 from colla.node.monitoring.dismissible import DismissalFilter
+from colla.node.objects.key_values import save_current_key_values
 from colla.node.volumes.capture_report import check_capture, check_setup, fetch_capture_report
 from colla.node.volumes.fault_report import check_disks
 from colla.node.volumes.snapshots.maintenance import purge_at_s
@@ -109,10 +114,14 @@ class RollbackSnapshot(NamedTuple):
 def _require_volume(service: Service) -> VolumeSpec:
     """Return the service's volume settings. Raises `CollaError` (`no_volume`) if it has none."""
     if service.specification.volume is None:
-        raise CollaError(
-            "no_volume", f"{service.name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one."
-        )
+        raise make_no_volume_error(service)
     return service.specification.volume
+
+
+def make_no_volume_error(service: Service) -> CollaError:
+    """Return the error for a command that needs a volume."""
+    hint = "Deploy it with `--volume DIRECTORY` to add one."
+    return CollaError("no_volume", f"{service.name} has no volume.", hint)
 
 
 def resolve_owned_service(call: ApiCall[Any]) -> Service:
@@ -403,43 +412,6 @@ async def _replace_contents(
     return shorten_id(reply.name)
 
 
-@routes.post("services/{name}/volume/import", "bad_archive", "too_large", *RESTORE_ERRORS)
-async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreResponse:
-    """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
-    from colla.node.volumes.transfer.tar import VolumeArchive
-
-    service = resolve_owned_service(call)
-    volume = _require_volume(service)
-    owners = service.specification.environment != "process"
-    layout = VolumeLayout(service.specification) if service.specification.containers else None
-    archive = await asyncio.to_thread(
-        VolumeArchive,
-        parse_absolute_path(call.body.path),
-        volume.stored_paths,
-        keep_owners=owners,
-        layout=layout,
-    )
-    with contextlib.closing(archive):
-        if archive.size_bytes > add_reserve(volume.max_size_bytes):
-            text = (
-                f"The archive holds {archive.size_bytes} bytes, but the volume of {service.name} is limited "
-                f"to {volume.max_size_bytes} bytes."
-            )
-            raise CollaError("too_large", text, f"Run `colla volume set {service.name} --size SIZE` first.")
-        check = SnapshotRequest(service.id, "check", size_bytes=archive.size_bytes)
-        await call.node.snapshot_service.call(await wait_for_primary(call, service), check)
-        outcome = await restore_from(call, service, archive.read_tree(), archive.size_bytes, archive.secrets)
-    if archive.loss_count:
-        more = f" and {archive.loss_count - 1:,} more" if archive.loss_count > 1 else ""
-        text = (
-            "A volume stores no pipes, devices, ACLs or extended attributes outside `user.*`, so those were "
-            f"not restored. This affects {archive.first_loss[:200].decode(errors='replace')!r}{more}."
-        )
-        warning = warn_about_service(outcome.service, kinds.METADATA_NOT_RESTORED, text)
-        outcome = replace(outcome, findings=(*outcome.findings, warning))
-    return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
-
-
 def check_readable(missing: tuple[str, ...]) -> None:
     """Raise `not_allowed` if there are secrets that this node cannot decrypt."""
     if missing:
@@ -668,61 +640,42 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     return RollbackResponse(name, before.version, replaced, findings, changes)
 
 
-# -- export, clone and failover ------------------------------------------------------------------------------
+# -- clone and failover --------------------------------------------------------------------------------------
+
+
+def choose_clone_name(core: Core, original: str, source: str) -> str:
+    """Return the first name among `ORIGINAL-old`, `ORIGINAL-old2` and so on that `is_name_free`."""
+    stem = f"{original[:NAME_STEM_MAX].rstrip('-')}-old"
+    names = (f"{stem}{number if number > 1 else ''}" for number in itertools.count(1))
+    return next(name for name in names if is_name_free(core, name, source))
 
 
 @routes.post(
-    "services/{name}/volume/export",
-    "target_exists",
-    "directory_missing",
-    "disk_full",
-    "canceled",
-    *READ_ERRORS,
+    "services/{name}/volume/clone", "name_taken", "bad_name", "not_ready", *RESTORE_ERRORS, dashboard="write"
 )
-async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResponse:
-    """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
-    from colla.node.volumes.transfer.tar import write_archive
-
-    service = resolve_owned_service(call)
-    call.core.catalog.check_known(service, call.core.context.require_member())
-    target = parse_absolute_path(call.body.path)
-    node = find_most_recent_node(service, await fetch_volume_status(call, service))
-    secrets, missing = read_secrets(call.core, service)
-    files, size_bytes = await write_archive(
-        target,
-        commit_at_end(call, call.node.snapshot_service.read(node, service.id)),
-        secrets,
-        _require_volume(service).stored_paths,
-    )
-    note = VolumeLayout(service.specification).describe_archive()
-    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing, note)
-
-
-def choose_clone_name(core: Core, original: str) -> str:
-    """Return the first free name among `ORIGINAL-old`, `ORIGINAL-old2` and so on."""
-    stem = f"{original[:NAME_STEM_MAX].rstrip('-')}-old"
-    names = (f"{stem}{number if number > 1 else ''}" for number in itertools.count(1))
-    return next(name for name in names if core.catalog.by_name(name) is None)
-
-
-@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *RESTORE_ERRORS, dashboard="write")
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a copy of the current state as a separate, private service without outbound access."""
     service = resolve_owned_service(call)
+    check_complete(service)
     call.core.catalog.check_known(service, call.core.context.require_member())
     status = await fetch_volume_status(call, service)
     node = find_most_recent_node(service, status)
     secrets, missing = read_secrets(call.core, service)
     check_readable(missing)
-    name = call.body.name or choose_clone_name(call.core, service.name)
+    source = service.id.hex()
+    name = call.body.name or choose_clone_name(call.core, service.name, source)
     specification = replace(
         call.core.services.keyring.require_variables(service.id, service.specification), name=name
     )
-    written = await create_clone(
-        call, specification, secrets, call.node.snapshot_service.read(node, service.id), status.size_bytes
+    tree = call.node.snapshot_service.read(node, service.id)
+    written = await create_clone(call, specification, source, secrets, tree, status.size_bytes)
+    with open_spool(call.node) as key_file:
+        keys = await save_current_key_values(key_file, call.core, call.node.files, service.id)
+        findings = await write_key_values(call, written.service, name, key_file, keys)
+    await call.submit(SetActive(written.service, True, ends_restore=True))
+    return ServiceChangeResponse(
+        written.service.hex(), name, written.copies, created=True, findings=tuple(findings)
     )
-    await call.submit(SetActive(written.service, True))
-    return ServiceChangeResponse(written.service.hex(), name, written.copies, created=True)
 
 
 def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
@@ -737,11 +690,14 @@ def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
 async def create_clone(
     call: ApiCall[Any],
     specification: SignedSpecification,
+    source: str,
     secrets: Mapping[str, str],
     tree: TreeStream,
     size_bytes: int,
 ) -> ServiceWritten:
-    """Create an isolated, inactive service with one copy of `tree`. After a failure, remove it again.
+    """Create an isolated service with one copy of `tree`. After a failure, remove it again.
+
+    It cannot start until the caller ends its restore from `source` (see `Service.restore_source`).
 
     Raises:
         CollaError: The service cannot be created, its volume gets no primary (`no_primary`), or the data is
@@ -751,7 +707,8 @@ async def create_clone(
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
         specification = replace(specification, volume=replace(single, names=volume.names))
-    written: ServiceWritten = await call.submit(CreateService(specification, 1, False, is_restore=True))
+    await discard_unfinished(call, specification.name)
+    written: ServiceWritten = await call.submit(CreateService(specification, 1, False, restore_source=source))
     clone = Service(written.service, specification, False, 1)
     try:
         await _set_secrets(call, clone, secrets, specification.authors)

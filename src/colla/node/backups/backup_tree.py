@@ -5,6 +5,7 @@
 | `volume/` | the volume's files, always accessible to their owner and without setuid bits |
 | `entries.jsonl` | the exact metadata of those files, which an unprivileged node cannot give them |
 | `program/` | the service's files or images |
+| `key-values.jsonl` | its key-value store, if it has one |
 | `service.json` | the specification and the secrets |
 
 Invariants:
@@ -20,20 +21,21 @@ import filecmp
 import os
 import stat
 import threading
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import IO, Annotated, Final
 
 import msgspec
 
 from colla.capture.file_tree import FileTree, format_path, read_range
 from colla.capture.protocol import FileChange, FileEntry, PageWrite, is_valid_path
 from colla.files.bad_sectors import ignore_bad_sectors
-from colla.model.compatibility import ProtocolHeader, check_min_protocol, find_min_protocol
+from colla.model.compatibility import ProtocolHeader, Since, check_min_protocol, find_min_protocol
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
+from colla.node.objects.key_values import KeyValueSummary, check_key_values
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES, read_in_thread
 from colla.tasks import spawn_awaited, wait_shielded
@@ -45,6 +47,7 @@ ENTRIES = "entries.jsonl"
 PROGRAM = "program"
 MANIFEST = "service.json"
 MEMBERS = (VOLUME, ENTRIES, PROGRAM, MANIFEST)
+KEY_VALUES = "key-values.jsonl"
 LINE_BYTES_MAX: Final = 1 << 20
 """The limit on one line of `entries.jsonl`."""
 
@@ -57,6 +60,7 @@ class BackupManifest(msgspec.Struct, frozen=True):
         secrets: The values of its secrets, by name.
         secrets_missing: The names of the secrets that the node could not decrypt.
         min_protocol: The lowest protocol that understands all of it (see `model.compatibility`).
+        has_key_values: Whether `KEY_VALUES` is a further member.
     """
 
     service: str
@@ -66,6 +70,7 @@ class BackupManifest(msgspec.Struct, frozen=True):
     secrets_missing: tuple[str, ...] = ()
     format_version: int = BACKUP_VERSION
     min_protocol: int = 0
+    has_key_values: Annotated[bool, Since(20)] = False
 
     def __repr__(self) -> str:
         return f"BackupManifest({self.specification.name})"
@@ -151,18 +156,21 @@ class BackupTree:
             with draft.open("ab") as file:
                 file.write(msgspec.json.Encoder().encode_lines(batch))
 
-        def finish() -> None:
-            filecmp.clear_cache()
-            with ignore_bad_sectors():
-                if path.exists() and filecmp.cmp(path, draft, shallow=False):
-                    draft.unlink()
-                    return
-            draft.replace(path)
-
         await self.run(partial(draft.write_bytes, b""))
         async for batch in batches:
             await self.run(partial(append, batch))
-        await self.run(finish)
+        await self.run(partial(_replace_if_changed, path, draft))
+
+    async def update_key_values(
+        self, save: Callable[[IO[bytes]], Awaitable[KeyValueSummary]]
+    ) -> KeyValueSummary:
+        """Let `save` write `key-values.jsonl`. It also stays untouched if it is as before."""
+        path = self.files / KEY_VALUES
+        draft = path.with_suffix(".new")
+        with translate_disk_errors(draft), await self.run(lambda: draft.open("wb")) as file:
+            summary = await save(file)
+        await self.run(partial(_replace_if_changed, path, draft))
+        return summary
 
     async def update_manifest(self, manifest: BackupManifest) -> None:
         """Write `service.json`. If it names another program than before, `program/` is removed first."""
@@ -181,6 +189,15 @@ class BackupTree:
     async def remove_files(self) -> None:
         """Free the disk space of the files."""
         await self.run(lambda: remove_directory(self.files))
+
+
+def _replace_if_changed(path: Path, draft: Path) -> None:
+    filecmp.clear_cache()
+    with ignore_bad_sectors():
+        if path.exists() and filecmp.cmp(path, draft, shallow=False):
+            draft.unlink()
+            return
+    draft.replace(path)
 
 
 def _write_if_changed(path: Path, data: bytes) -> None:
@@ -212,6 +229,28 @@ def measure_restored_volume(files: Path) -> tuple[int, int]:
         count += 1
         size_bytes += entry.content_bytes
     return count, size_bytes
+
+
+@contextlib.contextmanager
+def open_restored_key_values(files: Path) -> Iterator[IO[bytes]]:
+    """Provide the key-value store of a restored backup. Raises `CollaError` (`bad_backup`)."""
+    try:
+        with (
+            contextlib.closing(FileTree(str(files))) as tree,
+            tree.open(KEY_VALUES.encode()) as descriptor,
+            os.fdopen(descriptor, "rb", closefd=False) as file,
+        ):
+            yield file
+    except OSError, ValueError:
+        raise _bad_backup_error(f"its {KEY_VALUES} is missing or invalid") from None
+
+
+def check_restored_key_values(files: Path, manifest: BackupManifest) -> KeyValueSummary:
+    """Validate the key-value store of a restored backup. This blocks. Raises `CollaError` (`bad_backup`)."""
+    if not manifest.has_key_values:
+        return KeyValueSummary()
+    with open_restored_key_values(files) as file:
+        return check_key_values(file)
 
 
 def find_restored_program(files: Path) -> Path:

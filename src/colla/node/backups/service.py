@@ -35,9 +35,10 @@ from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId
-from colla.model.service import Service
+from colla.model.service import Service, check_complete
 from colla.node.backups import schedule
 from colla.node.backups.backup_tree import (
+    KEY_VALUES,
     MEMBERS,
     PROGRAM,
     BackupManifest,
@@ -59,6 +60,7 @@ from colla.node.backups.sources import BackupSources
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
+from colla.node.objects.key_values import save_current_key_values, uses_key_values
 from colla.node.objects.service import ObjectService
 from colla.node.runner import CoreClient, now
 from colla.node.storage.durable_files import translate_disk_errors
@@ -416,9 +418,12 @@ class BackupService:
         return included
 
     def list_own_services(self) -> list[Service]:
-        """Return the local member's services that have a volume, including those in the trash."""
+        """Return the local member's services that have a volume or keys, including those in the trash."""
         services = self._core().catalog.services()
-        return [service for service in services if self._is_owned(service) and service.specification.volume]
+        return [service for service in services if self._is_owned(service) and self._has_data(service)]
+
+    def _has_data(self, service: Service) -> bool:
+        return service.specification.volume is not None or uses_key_values(self._core(), service.id)
 
     def get_default_plan(self) -> BackupPlan | None:
         """Return the plan that the member's new services get, or None if they get none."""
@@ -557,9 +562,9 @@ class BackupService:
             owner = self._core().member_name(service.owner)
             text = f"Only the owner of {service.name} can back it up."
             raise CollaError("not_owner", text, f"Ask {owner} to do it.")
-        if service.specification.volume is None:
+        if not self._has_data(service):
             hint = "Deploy it with `--volume DIRECTORY` to add one."
-            raise CollaError("no_volume", f"{service.name} has no volume.", hint)
+            raise CollaError("no_volume", f"{service.name} has no volume, and has stored no keys.", hint)
 
     # -- the schedule ---------------------------------------------------------------------------------------
 
@@ -587,7 +592,7 @@ class BackupService:
         core = self._core()
         if core.membership.owner_of(core.identity.node) is None:
             return []
-        stateful = (service for service in core.catalog.services() if service.specification.volume)
+        stateful = filter(self._has_data, core.catalog.services())
         return [service for service in stateful if self.store.has_plan(service.id)]
 
     async def _tend(self, service_id: ServiceId, now_s: float) -> None:
@@ -697,6 +702,7 @@ class BackupService:
             # A newer plan may name another repository, or keep backups that this run would remove.
             self.store.check_known(service.id)
             _check_known(service)
+            check_complete(service)
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services and nodes may share.
             address = plan.target.repository
@@ -801,10 +807,18 @@ class BackupService:
 
     async def _back_up(self, service: Service, repository: ResticRepository) -> tuple[ResticSummary, str]:
         """Store the service's files. Return restic's summary, and what the backup lacks."""
-        status = await self.reader.wait_for_primary(service)
-        volume = service.specification.volume
-        async with self._sources.open(status, volume.max_size_bytes if volume else 0) as source:
+        holder = self._core().identity.node
+        if volume := service.specification.volume:
+            status = await self.reader.wait_for_primary(service)
+            holder = status.primary
+            opening = self._sources.open(status, volume.max_size_bytes)
+        else:
+            opening = self._sources.open_without_volume(service.id)
+        async with opening as source:
             tree, lock, mount, omissions = source
+            keys = await tree.update_key_values(
+                lambda file: save_current_key_values(file, self._core(), self._files, service.id)
+            )
             # The program is read after the data, because an older program may not understand newer data.
             core = self._core()
             service = core.catalog.service(service.id) or service
@@ -812,16 +826,18 @@ class BackupService:
             values = {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
             missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
             specification = core.services.keyring.require_variables(service.id, service.specification)
-            await tree.update_manifest(
-                BackupManifest(service.id.hex(), specification, service.origins, values, missing)
-            )
+            manifest = BackupManifest(service.id.hex(), specification, service.origins, values, missing)
+            await tree.update_manifest(replace(manifest, has_key_values=not keys.is_empty))
             with self._objects.pinned(program := service.specification.object):
-                await self._files.ensure_local(program, status.primary)
+                await self._files.ensure_local(program, holder)
                 await self._objects.export(program, tree.files / PROGRAM, replace=True)
+            members = MEMBERS if keys.is_empty else (*MEMBERS, KEY_VALUES)
             summary = await repository.back_up(
-                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch, mount, omissions
+                service.id, service.name, tree.files, members, lock, service.origin.epoch, mount, omissions
             )
         problems = [f"It is incomplete. {error}" for error in omissions]
+        if keys.missing:
+            problems.append(keys.describe_missing())
         if missing:
             problems.append(
                 f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set "

@@ -20,7 +20,7 @@ from colla.environments.runtime import measure_disk_usage
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.volume import VolumeStatus
-from colla.node.backups.backup_tree import VOLUME, BackupTree
+from colla.node.backups.backup_tree import ENTRIES, VOLUME, BackupTree
 from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.length_limit import limit_length
 from colla.node.storage.durable_files import translate_disk_errors
@@ -118,6 +118,15 @@ class BackupSources:
                     text = "Copying the volume to this node took too long, and other backups may be waiting."
                     raise CollaError("backup_failed", text, "The next run continues the copy.") from None
             yield BackupSource(self._get_tree(service, COPIED), lock, None, omissions)
+
+    @contextlib.asynccontextmanager
+    async def open_without_volume(self, service: ServiceId) -> AsyncIterator[BackupSource]:
+        """Provide a tree with an empty volume, for a service that has only a key-value store."""
+        tree = self._get_tree(service, MOUNTED)
+        async with self._locked(service) as lock:
+            await tree.run(partial(os.makedirs, tree.files / VOLUME, 0o700, exist_ok=True))
+            await tree.run(partial((tree.files / ENTRIES).write_bytes, b""))
+            yield BackupSource(tree, lock, None, [])
 
     @contextlib.asynccontextmanager
     async def _using_copy(self, service: ServiceId) -> AsyncIterator[PlainCopy]:

@@ -21,6 +21,7 @@ from colla.capture.protocol import DIRECTORY
 from colla.core.objects.names import NO_OBJECT
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.node.api.key_values import open_spool, save_snapshot_key_values
 from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.api.snapshot_files import open_export, open_path
 from colla.node.api.snapshots import locate_snapshot
@@ -28,6 +29,7 @@ from colla.node.dashboard.uploads import UPLOADS_DIRECTORY
 from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.files import parse_path
+from colla.node.volumes.snapshots.held import may_restore
 from colla.node.volumes.snapshots.rpc import SnapshotRef
 from colla.node.volumes.transfer.tar import stream_archive
 from colla.node.volumes.transfer.tree_stream import fill_holes
@@ -72,9 +74,12 @@ async def send_snapshot(node: NodeComponents, request: web.BaseRequest) -> web.S
         return await _send_pieces(request, _read_snapshot_path(node, holder, ref, path))
     definition, secrets = await node.snapshots.load_definition(holder, ref)
     tree, directories = await open_export(node, holder, ref, definition)
-    return await _send_pieces(
-        request, stream_archive(tree, {} if query.get("path") else secrets, directories)
-    )
+    if query.get("path"):
+        return await _send_pieces(request, stream_archive(tree, {}, directories))
+    with open_spool(node) as key_file:
+        if may_restore(node.core, node.core.identity.node, ref.service, definition.owner):
+            await save_snapshot_key_values(key_file, node, holder, ref, definition)
+        return await _send_pieces(request, stream_archive(tree, secrets, directories, key_file))
 
 
 async def _read_snapshot_path(

@@ -102,7 +102,12 @@ class ServiceDefinitions:
         """Return a service's definition, as the same object until it changes, or None if there is none."""
         core = self._core()
         service = core.catalog.service(service_id)
-        if service is None or (service.specification.volume is not None) != self._with_volume:
+        # A snapshot of a restore under way could later be taken for the service's last state.
+        if (
+            service is None
+            or service.restore_source
+            or bool(service.specification.volume) != self._with_volume
+        ):
             self._cached.pop(service_id, None)
             return None
         missing_count = len(core.services.keyring.missing_secrets(service_id))

@@ -37,6 +37,7 @@ from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.model.volume_layout import VolumeLayout
+from colla.node.objects.key_values import KeyValueSummary, check_key_values
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.transfer.tar_listing import (
     PATH_ENCODING,
@@ -60,13 +61,18 @@ from colla.node.volumes.transfer.tree_stream import (
 from colla.platforms.files import create_private_file, sync_directory, sync_file
 from colla.volume_format.pages import PAGE_BYTES
 
-EXPORT_VERSION: Final = 2
+EXPORT_VERSION: Final = 3
+PLAIN_EXPORT_VERSION: Final = 2
+"""The version of an export without a key-value store, which colla 0.2 can restore too."""
 VERSION_COMMENT: Final = "colla export format "
 """The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
 OLD_EXPORT_HINT: Final = "Unpack it with tar, and copy its files in with `colla volume import`."
 SECRETS_FILE: Final = b"colla-secrets.json"
 """A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
+KEY_VALUES_FILE: Final = b"colla-key-values.jsonl"
+"""The first member, if the service has a key-value store. See `objects/key_values.py`."""
+OWN_FILES: Final = (SECRETS_FILE, KEY_VALUES_FILE)
 TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
 ARCHIVE_ERRORS: Final = (
     tarfile.TarError,
@@ -109,7 +115,7 @@ class _TarHeaders:
         )
 
     def _confine(self, path: bytes, *, is_directory: bool) -> bytes:
-        if path == SECRETS_FILE or is_in_volume(path, is_directory, self._roots):
+        if path in OWN_FILES or is_in_volume(path, is_directory, self._roots):
             return path
         return self._stray_prefix + path
 
@@ -139,7 +145,7 @@ class _TarWriter:
             self._end = self._start + change.content_bytes + -change.content_bytes % tarfile.BLOCKSIZE
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
                 METADATA_DIR,
-                SECRETS_FILE,
+                *OWN_FILES,
             )
 
     def finish(self) -> int:
@@ -161,13 +167,18 @@ def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
     if entry.mtime_ns % 10**9:
         headers["mtime"] = f"{Decimal(entry.mtime_ns).scaleb(-9):f}"
     if is_first:
-        headers["comment"] = f"{VERSION_COMMENT}{EXPORT_VERSION}"
+        version = EXPORT_VERSION if entry.path == KEY_VALUES_FILE else PLAIN_EXPORT_VERSION
+        headers["comment"] = f"{VERSION_COMMENT}{version}"
     info.pax_headers = headers
     return info.tobuf(tarfile.PAX_FORMAT, *PATH_ENCODING)
 
 
 async def write_archive(
-    target: Path, tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
+    target: Path,
+    tree: TreeStream,
+    secrets: Mapping[str, str],
+    directories: Sequence[str],
+    key_file: IO[bytes] | None = None,
 ) -> tuple[int, int]:
     """Export a volume's contents (`tree`) and its service's secrets, unencrypted, to the new tar `target`.
 
@@ -176,6 +187,7 @@ async def write_archive(
     Args:
         directories: The volume's directories as the service sees them. An entry outside them is put under
             colla's metadata directory in the archive, so that extracting it cannot overwrite other files.
+        key_file: The service's key-value store. An empty file is left out.
 
     Returns:
         The number of files, and the size of the archive in bytes.
@@ -184,11 +196,14 @@ async def write_archive(
         CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error. After
             `path_too_long` or `files_lost`, the archive exists and has all other paths.
     """
-    return await _write_tar(target, _add_secrets(tree, secrets), list_volume_roots(directories))
+    return await _write_tar(target, _add_own_files(tree, secrets, key_file), list_volume_roots(directories))
 
 
 async def stream_archive(
-    tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
+    tree: TreeStream,
+    secrets: Mapping[str, str],
+    directories: Sequence[str],
+    key_file: IO[bytes] | None = None,
 ) -> AsyncGenerator[bytes]:
     """Yield the archive that `write_archive` would write, in pieces. Raises `bad_volume_data`."""
     headers = _TarHeaders(list_volume_roots(directories))
@@ -202,7 +217,7 @@ async def stream_archive(
         padding = bytes(-item.content_bytes % tarfile.BLOCKSIZE)
         return piece
 
-    async for batch in fill_holes(_add_secrets(tree, secrets)):
+    async for batch in fill_holes(_add_own_files(tree, secrets, key_file)):
         yield await asyncio.to_thread(b"".join, map(encode, batch))
     yield padding + bytes(2 * tarfile.BLOCKSIZE)
 
@@ -230,15 +245,23 @@ async def write_subtree(target: Path, top: FileEntry, tree: TreeStream) -> tuple
     return 1, top.size
 
 
-async def _add_secrets(tree: TreeStream, secrets: Mapping[str, str]) -> AsyncIterator[FileChange]:
+async def _add_own_files(
+    tree: TreeStream, secrets: Mapping[str, str], key_file: IO[bytes] | None
+) -> AsyncIterator[FileChange]:
+    if key_file is not None and (size_bytes := key_file.seek(0, os.SEEK_END)):
+        yield FileEntry(KEY_VALUES_FILE, FILE, 0o600, 0, 0, time.time_ns(), size_bytes)
+        key_file.seek(0)
+        for offset in range(0, size_bytes, BATCH_BYTES):
+            data = await asyncio.to_thread(key_file.read, BATCH_BYTES)
+            yield PageWrite(KEY_VALUES_FILE, offset // PAGE_BYTES, data)
     if secrets:
         text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
         yield FileEntry(SECRETS_FILE, FILE, 0o600, 0, 0, time.time_ns(), len(text))
         yield PageWrite(SECRETS_FILE, 0, text)
     async for change in tree:
-        # A workload must not be able to choose the secrets that it is restored with.
+        # A workload must not be able to choose the secrets and keys that it is restored with.
         link = change.link if isinstance(change, FileEntry) else b""
-        if SECRETS_FILE not in (change.path.partition(b"/")[0], link.partition(b"/")[0]):
+        if change.path.partition(b"/")[0] not in OWN_FILES and link.partition(b"/")[0] not in OWN_FILES:
             yield change
 
 
@@ -294,6 +317,7 @@ class VolumeArchive:
     Attributes:
         loss_count: How many members are pipes or devices, or have attributes that a volume does not store.
         first_loss: The path of one of them.
+        key_file: Its key-value store, which `keys` describes, or None if it has none.
     """
 
     def __init__(
@@ -312,6 +336,8 @@ class VolumeArchive:
         self._stored_roots = list_volume_roots(list(mounted.values()) or directories)
         self._listing = TarListing(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
+        self.key_file: IO[bytes] | None = None
+        self.keys = KeyValueSummary()
         self.loss_count = 0
         self.first_loss = b""
         self._path = path
@@ -336,7 +362,7 @@ class VolumeArchive:
     async def read_tree(self) -> AsyncIterator[FileChange]:
         """Yield the archive's contents for restoring a volume: each entry's metadata, then any data.
 
-        The file with the service's secrets is left out. Its values are in `secrets`.
+        The files with the service's secrets and keys are left out.
 
         Raises:
             CollaError: `bad_archive` if the archive cannot be read or is invalid.
@@ -384,9 +410,13 @@ class VolumeArchive:
         for member in read_members(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
                 found = int(comment.removeprefix(VERSION_COMMENT))
-                check_format_version(self._path, found, EXPORT_VERSION, OLD_EXPORT_HINT)
-            is_secrets = member.isreg() and normalize_path(member.name) == SECRETS_FILE
-            if is_secrets and (content := self._tar.extractfile(member)):
+                if found != PLAIN_EXPORT_VERSION:
+                    check_format_version(self._path, found, EXPORT_VERSION, OLD_EXPORT_HINT)
+            file_path = normalize_path(member.name) if member.isreg() else b""
+            if file_path == KEY_VALUES_FILE and (content := self._tar.extractfile(member)):
+                self.key_file = content
+                self.keys = check_key_values(content)
+            elif file_path == SECRETS_FILE and (content := self._tar.extractfile(member)):
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
             elif member.isdev():
                 self._note_loss(normalize_path(member.name))
