@@ -269,9 +269,9 @@ async def test_neither_a_service_nor_a_crash_shows_a_variable_outside_the_audien
 
         async def read_failure() -> str:
             output = (await gil.run_colla("why", "broken", code=None, prefix=(), merge=True)).output
-            return output if "cannot log in" in " ".join(output.split()) else ""
+            return output if "exited with code 1" in " ".join(output.split()) else ""
 
-        assert PASSWORD not in await eventually(read_failure, "gil sees why it failed")
+        assert "cannot log in" not in await eventually(read_failure, "gil sees how it failed")
         await assert_password_is_hidden(gil, owner, "broken")
 
 

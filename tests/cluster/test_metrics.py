@@ -208,10 +208,8 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     assert await list_incidents(group[1]) == ()
 
     await deploy_app(group[0], tmp_path, "loop", "broken")
-    assert (
-        "exited with code 1: the database is missing"
-        in (await wait_for_incident(group[2], "loop", 1, "ongoing")).cause
-    )
+    cause = (await wait_for_incident(group[2], "loop", 1, "ongoing")).cause
+    assert "exited with code 1" in cause and "the database is missing" not in cause
 
     async def page_gives_the_reason() -> bool:
         return "the database is missing" in (await get(await get_gateway(group[1]), Host="loop.localhost"))[1]

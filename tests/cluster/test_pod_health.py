@@ -78,18 +78,19 @@ async def wait_for_warning(node: RealNode, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "sidecar", "warning"),
+    ("name", "sidecar", "warning", "printed"),
     [
         (
             "backup",
             container("echo no key $$KEY; exit 3", environment={"KEY": "hush-hush-hush"}),
             "exited with code 3",
+            "hush-hush-hush",
         ),
-        ("search", container(IDLE, healthcheck=NO_CURL), "is not healthy"),
+        ("search", container(IDLE, healthcheck=NO_CURL), "is not healthy", "curl: not found"),
     ],
 )
 async def test_a_failing_sidecar_is_a_warning(
-    laptop: RealNode, tmp_path: Path, name: str, sidecar: dict[str, Any], warning: str
+    laptop: RealNode, tmp_path: Path, name: str, sidecar: dict[str, Any], warning: str, printed: str
 ) -> None:
     app = write_app(tmp_path / name, web=container(SERVE), **{name: sidecar})
     await laptop.run_colla("deploy", app, "--timeout=59")
@@ -97,10 +98,28 @@ async def test_a_failing_sidecar_is_a_warning(
     await wait_for_warning(laptop, f"The container {name} {warning}")
     for words in (["status"], ["why", name]):
         output = (await laptop.run_colla(*words, code=None)).text
-        assert f"The container {name} {warning}" in output and "hush" not in output
+        assert f"The container {name} {warning}" in output
+        assert (printed in output) == (words[0] == "why"), "only `why` reads the log"
+    state = (await laptop.ask(lambda client: client.get_service(name))).state
+    assert state.container_warnings and printed not in repr(state)
     assert await fetch_front_page(laptop, name) == "up\n"
     assert await get_replica_locations(laptop, name) == replicas
     await laptop.run_colla("stop", name)
+
+
+async def test_only_the_owner_learns_what_a_failed_container_printed(
+    laptop: RealNode, tmp_path: Path
+) -> None:
+    # The words are joined only in the output, because everyone may read the command.
+    migrate = container("echo no table $$((6000 + 174)); exit 4", restart="no")
+    web = container(SERVE, depends_on={"migrate": {"condition": "service_completed_successfully"}})
+    app = write_app(tmp_path / "shop", web=web, migrate=migrate)
+    failed = await laptop.run_colla("deploy", app, "--timeout=59", code=1)
+    assert 'The last log line of migrate was "no table 6174".' in failed.text
+    why = await laptop.ask(lambda client: client.explain_placement("shop"))
+    spread = repr((why.nodes, why.history, why.state)) + (await laptop.run_colla("events")).text
+    assert "exited with code 4" in spread and "no table 6174" not in spread
+    await laptop.run_colla("stop", "shop")
 
 
 async def test_why_and_exec_reach_a_pod_that_is_not_ready(laptop: RealNode, tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 from support.sim.sim_groups import start_sim_group
 
-from colla.core.contract.events import ReplicaExited, ReplicaUnhealthy
 from colla.core.messaging.group_events import ListEvents
 from colla.core.services.discovery import ExplainService
 from colla.core.services.release_phase import ReportReleasePhase
@@ -29,21 +28,6 @@ def deploy_with_passwords(group, owner):
 
 
 @pytest.mark.standard
-def test_the_output_that_a_failure_quotes_shows_no_variable_and_no_secret():
-    group = start_sim_group(1, settle_s=3.0)
-    (owner,) = group.hosts
-    shop = deploy_with_passwords(group, owner)
-    (running,) = owner.environment.get_replicas(shop)
-    owner.post(ReplicaUnhealthy(running.replica, OUTPUT))
-    group.run(0.1)
-    assert [replica.detail for replica in owner.core.services.executor.replicas()] == [MASKED]
-
-    owner.post(ReplicaExited(running.replica, OUTPUT, is_crash=True, code="failed"))
-    group.run(5.0)
-    events = repr(group.call(owner, ListEvents()))
-    assert MASKED in events and "hunter2" not in events
-
-
 def test_a_launch_error_shows_no_variable_and_no_secret():
     group = start_sim_group(1, settle_s=3.0)
     (owner,) = group.hosts

@@ -461,8 +461,8 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
             or `lost` (its exit was not recorded, or its mounted volume has gone away).
         code: The exit code, or None if a signal killed the program or its exit was not observed.
         signal: The number of the signal that killed the program, if any.
-        message: An explanation for users.
-        last_lines: The last lines of the program's output.
+        message: An explanation that every member and guest gets. It must not quote the program's output.
+        last_lines: The last lines of the program's output, for those who may read its log.
         cause: A more precise cause, if the environment knows one. It selects the advice that users get:
             `environment_failed` (this node is at fault), `exec_failed` (`message` then quotes the system's
             error as `FILE: ERROR`), `out_of_memory` (probably), `scratch_full`, `killed` (from outside),
@@ -661,7 +661,10 @@ class ReplicaReadyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="ready"
 
 
 class ReplicaUnhealthyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="unhealthy"):
-    """A replica that was ready now fails its health checks. It keeps running."""
+    """A replica that was ready now fails its health checks. It keeps running.
+
+    Every member and guest gets `message`, so it must not quote the output of the program or of its check.
+    """
 
     message: str
 

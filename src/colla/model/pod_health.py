@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -17,6 +18,13 @@ CHECK_HEALTHY_S: Final = 30.0
 """The minimum time between the health checks of a healthy container. Each one starts several processes."""
 WARNINGS_MAX: Final = 4
 HEALTH_TEXT_CHARS_MAX: Final = 600
+QUOTE_TAG: Final = "[colla:last_output]"
+"""Begins a log line that has a container's name, a colon, and a sentence with the output of its failure.
+
+Everyone in the group gets the messages about a replica, so only its log may quote what a program printed.
+"""
+HEALTHY_TAG: Final = "[colla:healthy]"
+"""Begins a log line with the name of a container whose quoted health check has passed since."""
 
 ContainerNames = Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=PROGRAMS_MAX)]
 HealthText = Annotated[str, Meta(max_length=HEALTH_TEXT_CHARS_MAX)]
@@ -24,7 +32,7 @@ ContainerWarnings = Annotated[tuple[HealthText, ...], Meta(max_length=WARNINGS_M
 
 
 class PodHealth(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How the containers of one replica are doing.
+    """How the containers of one replica are doing. The whole group gets this, so it quotes no output.
 
     Attributes:
         working: The containers that run or have completed, without a warning. An update must not break them.
@@ -35,3 +43,16 @@ class PodHealth(msgspec.Struct, frozen=True, omit_defaults=True):
     working: ContainerNames = ()
     warnings: ContainerWarnings = ()
     waits_for: HealthText = ""
+
+
+def read_quotes(lines: Iterable[str]) -> dict[str, str]:
+    """Return the latest sentence with `QUOTE_TAG` about each container in a log, the newest last."""
+    quotes: dict[str, str] = {}
+    for line in lines:
+        tag, _, rest = line.partition(" ")
+        name, _, sentence = rest.partition(": ")
+        if tag in (QUOTE_TAG, HEALTHY_TAG):
+            quotes.pop(name, None)
+        if tag == QUOTE_TAG:
+            quotes[name] = sentence
+    return quotes

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from colla.api.services import NodePlacementInfo
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.failures import FailureCode
+from colla.model.pod_health import QUOTE_TAG
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Specification
@@ -201,7 +202,7 @@ def _select_main_lines(lines: Sequence[str], specification: Specification) -> li
     main = f"{get_main_worker(specification)} | "
     labels = (*specification.workers, *(JOB_LOG_PREFIX + name for name in specification.jobs))
     others = tuple(f"{label} | " for label in labels if f"{label} | " != main)
-    return [line.removeprefix(main) for line in lines if not line.startswith(others)]
+    return [line.removeprefix(main) for line in lines if not line.startswith((*others, QUOTE_TAG))]
 
 
 def quote_line(line: str) -> str:

@@ -26,6 +26,7 @@ from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.protocol import WorkloadApiAccess
 from colla.environments.runtime import ReplicaPaths
+from colla.model.pod_health import read_quotes
 from colla.model.service import (
     ContainerMount,
     ContainerPort,
@@ -216,10 +217,8 @@ async def test_failing_container_is_restarted_as_often_as_its_policy_says(bench:
     assert (await run_in(replica, "side", "wget -qO- http://api http://localhost")).split() == ["api", "web"]
     await run_in(replica, "api", "touch /broken; killall httpd")
     exit = await replica.wait_for_exit()
-    assert (exit.code, exit.message) == (
-        4,
-        'The container api exited with code 4. Its last log line was "no table".',
-    )
+    assert (exit.code, exit.message) == (4, "The container api exited with code 4.")
+    assert read_quotes(lines(bench, place))["api"] == 'The last log line of api was "no table".'
     assert "The container api exited with code 3. Restarting it." in lines(bench, place)
 
 
@@ -243,9 +242,14 @@ async def test_container_whose_prepared_process_is_discarded_ends_the_pod(bench:
 async def test_pod_reports_why_it_is_not_ready(bench: ContainerHarness) -> None:
     check = HealthCheck(command=shell("test -e /well || { echo no socket; exit 1; }"), timeout_s=60.0)
     programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
-    replica, _ = await bench.launch(bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 3000),)))
-    sick = "the container db is not healthy: the health check command exited with code 1 (no socket)"
+    replica, place = await bench.launch(
+        bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 3000),))
+    )
+    sick = "the container db is not healthy: the health check command exited with code 1"
     await eventually(lambda: replica.explain_not_listening().text == sick)
+    await eventually(
+        lambda: read_quotes(lines(bench, place)) == {"db": 'The health check of db printed "no socket".'}
+    )
     await run_in(replica, "db", "touch /well")
     await eventually(
         lambda: (

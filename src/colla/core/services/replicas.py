@@ -97,7 +97,7 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, ra
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.location import Replica, ReplicaIntent, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.pod_health import HEALTH_TEXT_CHARS_MAX, PodHealth
+from colla.model.pod_health import PodHealth
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.runtimes import InstalledRuntimes, find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service, SignedSpecification
@@ -989,21 +989,15 @@ class ReplicaLifecycle:
         local = self.table.by_id(replica)
         if local is not None and not local.is_stopping:
             local.stage = ReplicaStage.UNHEALTHY
-            local.detail = self._secrets.mask_values(local.service, local.specification, why)
+            local.detail = why
             self._mark_changed(local.service)
             self._fill_slots(now)
 
     def on_pod_health(self, replica: ReplicaId, pod: PodHealth) -> None:
-        """Record how a replica's containers are doing, without the secrets that their output may quote."""
-        if (local := self.table.by_id(replica)) is None:
-            return
-
-        def mask(text: str) -> str:
-            return self._secrets.mask_values(local.service, local.specification, text)[:HEALTH_TEXT_CHARS_MAX]
-
-        masked = PodHealth(pod.working, tuple(map(mask, pod.warnings)), mask(pod.waits_for))
-        if masked != local.pod:
-            local.pod = masked
+        """Record how a replica's containers are doing."""
+        local = self.table.by_id(replica)
+        if local is not None and pod != local.pod:
+            local.pod = pod
             self._mark_changed(local.service)
 
     def on_hung(self, replica: ReplicaId, why: str, now: Instant) -> None:
@@ -1027,8 +1021,6 @@ class ReplicaLifecycle:
         if local.stage is ReplicaStage.LEAVING:
             self._remove(local, now)
             return
-        # The reason quotes the program's output, and every member and guest can read it.
-        why = self._secrets.mask_values(local.service, local.specification, why)
         self._notify("replica_exited", f"a replica exited: {why}", local)
         self._fail(local, why, now, is_crash=is_crash, code=code)
 

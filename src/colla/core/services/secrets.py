@@ -109,7 +109,7 @@ class LocalSecrets(Protocol):
         """Return a version of the service with the values of those variables that this node can decrypt."""
 
     def mask_values(self, service: ServiceId, specification: SignedSpecification, text: str) -> str:
-        """Return a text that quotes a version's output, with `***` for its variables and secrets."""
+        """Return an environment's refusal to launch a version, with `***` for its variables and secrets."""
 
     def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
         """Delete the decryption keys of secrets that other nodes sent, once they are no longer needed.

@@ -69,7 +69,7 @@ from colla.environments.shim.scratch_limit import ScratchLimiter, measure_availa
 from colla.environments.start_period import SAMPLE_INTERVAL_S, WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
 from colla.files.bad_sectors import ignore_bad_sectors
-from colla.model.pod_health import CHECK_HEALTHY_S
+from colla.model.pod_health import CHECK_HEALTHY_S, HEALTHY_TAG, QUOTE_TAG
 from colla.model.service import (
     VOLUMES,
     Condition,
@@ -186,6 +186,8 @@ class PodContainer:
         self.first_started_s = 0.0
         self.port_targets: dict[ContainerPort, tuple[str, int]] = {}
         self._last_line = ""
+        self.quote = ""
+        """The log line with the output that explains its latest failure, or "" (see `QUOTE_TAG`)."""
         self._early_signal = 0
         """A signal that arrived while Docker was starting the container, before its pid was known."""
         self._conmon: ProcessIdentity | None = None
@@ -330,6 +332,9 @@ class PodContainer:
     def _log_exit(self, exit: ReplicaExit, pause_s: float | None) -> None:
         if self.pod.ending.is_set():
             return
+        self.quote = ""
+        if self.code and self._last_line and len(self.pod.containers) > 1:
+            self._log_quote(f'The last log line of {self.program.name} was "{self._last_line}".')
         if pause_s is None:
             if self.state.failure:
                 log_warning(exit.message)
@@ -342,6 +347,10 @@ class PodContainer:
         else:
             log_warning(f"{exit.message} Restarting it.")
 
+    def _log_quote(self, sentence: str) -> None:
+        self.quote = f"{QUOTE_TAG} {self.program.name}: {sentence}"
+        log_warning(self.quote)
+
     async def _wait_for_dependencies(self) -> None:
         """Wait until the container may start, or give it up if a dependency ends before that."""
         program = self.program
@@ -353,6 +362,7 @@ class PodContainer:
             if condition not in other.reached:
                 assert other.exit is not None, "the dependency has ended"
                 message = f"The container {program.name} depends on {name}. {other.exit.message}"
+                self.quote = other.quote
                 self._give_up(ContainerPhase.FINISHED, message)
                 return
 
@@ -429,16 +439,8 @@ class PodContainer:
         return self.describe_exit(bool(self.code and (out_of_memory or found.get("OOMKilled"))))
 
     def describe_exit(self, out_of_memory: bool = False) -> ReplicaExit:
-        """Return the reason, exit code and a message for users about the container's last exit.
-
-        If the pod has several containers, the message quotes this one's last log line.
-        """
-        who = "It"
-        text = ""
-        if len(self.pod.containers) > 1:
-            who = f"The container {self.program.name}"
-            if self._last_line:
-                text = f' Its last log line was "{self._last_line}".'
+        """Return the reason, exit code and a message for users about the container's last exit."""
+        who = f"The container {self.program.name}" if len(self.pod.containers) > 1 else "It"
         if out_of_memory:
             return ReplicaExit(
                 reason="out_of_memory", message=f"{who} needed more memory than its limit allows."
@@ -453,7 +455,7 @@ class PodContainer:
                 message=f"{who} was killed by signal {self.code - 128}{hint}.",
                 cause="out_of_memory" if is_sigkill else None,
             )
-        message = f"{who} exited with code {self.code}.{text}{_ids_hint(self._last_line)}"
+        message = f"{who} exited with code {self.code}.{_ids_hint(self._last_line)}"
         return ReplicaExit(reason="exited", code=self.code, message=message)
 
     async def _monitor_health(self, check: HealthCheck) -> None:
@@ -479,8 +481,11 @@ class PodContainer:
             failures = failures + 1 if problem else 0
             if not problem:
                 self.reached.add("healthy")
-            elif text:
-                problem += f" ({flatten_output(text)})"
+                if self.quote:
+                    log_warning(f"{HEALTHY_TAG} {self.program.name}")
+                    self.quote = ""
+            elif text and failures == check.retries:
+                self._log_quote(f'The health check of {self.program.name} printed "{flatten_output(text)}".')
             self.state.record_check(problem, failures, time.monotonic())
             self._set_status("" if self.state.is_healthy else f"is not healthy: {problem}")
             await asyncio.sleep(self._choose_check_pause_s(check, failures))
@@ -815,7 +820,10 @@ class Pod:
         awaited = policy.find_awaited(now_s)
         report.problem = self._describe_problem(self.containers[awaited.program.name]) if awaited else ""
         if (fatal := policy.find_fatal(now_s)) is not None:
-            exit = self.containers[fatal.program.name].exit
+            container = self.containers[fatal.program.name]
+            if container.quote and not self.ending.is_set():
+                log_warning(container.quote)  # The newest such line counts as the cause.
+            exit = container.exit
             if exit is None or fatal.check_error:
                 message = policy.describe_trouble(fatal, now_s)
                 exit = ReplicaExit(reason="never_listened", message=message)

@@ -97,7 +97,6 @@ from colla.model.service_settings import (
     format_setting,
     restricted_site_error,
 )
-from colla.model.service_state import list_container_warnings
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import (
     MEMBER_PREFIX,
@@ -107,6 +106,7 @@ from colla.node.api.audience import (
     warn_about_site_files,
 )
 from colla.node.api.base_urls import add_default_url
+from colla.node.api.container_output import explain_containers
 from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.deploy_settings import (
     ANY,
@@ -360,7 +360,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         running_replicas=found.running,
         nodes=lines,
         history=found.history,
-        findings=(*list_container_warnings(core.display_name(service), state), *volume_findings),
+        findings=(*await explain_containers(call, service, state, found.replicas), *volume_findings),
         failures=await _collect_failures(call, service, found),
         serving_versions=tuple(replica.version for replica in found.replicas if replica.phase in SERVING),
         advice=advice,

@@ -61,6 +61,7 @@ from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
 from colla.model.kubernetes import KUBERNETES, choose_environment
+from colla.model.pod_health import read_quotes
 from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.model.text import escape_controls
@@ -920,7 +921,10 @@ class ReplicaManager:
             with contextlib.suppress(CollaError, TimeoutError):
                 async with asyncio.timeout(RESPONSE_WAIT_S):
                     output = tuple([line.text async for line in client.logs(replica)]) or output
-        self._record_failure(replica, code, replica_exit.message or replica_exit.reason, output)
+        quotes = list(read_quotes(output).values())[-1:]
+        self._record_failure(
+            replica, code, " ".join((replica_exit.message or replica_exit.reason, *quotes)), output
+        )
 
     def count(self, kind: str | None = None) -> int:
         """Return the number of running local replicas, optionally of only one environment kind."""
@@ -1147,7 +1151,7 @@ class ReplicaManager:
                 log.warning("replica %s: %s", short_id(replica), escape_controls(line))
         await self._volumes.on_replica_ended(replica)
         is_crash = replica_exit.reason not in ("stopped", "lost")
-        self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash, code))
+        self._post(ReplicaExited(replica, replica_exit.message or replica_exit.reason, is_crash, code))
 
     async def _cancel_supervisor(self, kind: str) -> None:
         supervisor = self._supervisors.pop(kind)
@@ -1330,18 +1334,3 @@ def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:
             return TcpEndpoint(address, port)
         case _:
             assert_never(endpoint)
-
-
-def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
-    """Describe an exit with its last log line. Jobs and `colla run` share that log, but cannot cause it."""
-    from colla.model.processes import JOB_LOG_PREFIX, RUN_LOG_LABEL
-
-    def is_own(line: str) -> bool:
-        label, separator, _ = line.partition(" | ")
-        return not (separator and (label == RUN_LOG_LABEL or label.startswith(JOB_LOG_PREFIX)))
-
-    text = replica_exit.message or replica_exit.reason
-    if replica_exit.cause == "environment_failed":
-        return text
-    lines = list(filter(is_own, replica_exit.last_lines))
-    return f"{text.rstrip('.')}: {lines[-1]}" if lines else text
