@@ -111,7 +111,7 @@ async def cut_power_during(club: Club, line: str) -> None:
     attic.use_modified_daemon(stalling_node.__file__)
     await attic.up()
     await club.wait_until_connected()
-    command = asyncio.ensure_future(attic.run_colla(*line.split(), code=range(1, 256)))
+    command = asyncio.ensure_future(attic.run_colla(*line.split(), code=range(1, 256), prefix=()))
     await eventually((attic.directory.parent / stalling_node.STALLED).exists, "the restore is under way")
     attic.cut_power()
     await command

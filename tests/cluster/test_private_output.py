@@ -89,10 +89,11 @@ async def test_failed_updates_releases_and_jobs_show_their_output_only_to_the_ow
     await owner.run_colla("deploy", directory)
     assert TYPED in (await owner.run_colla("job", "run", "scales", "sum", code=1)).text
 
-    released = await owner.run_colla("deploy", directory, "--release-command", "python3 fail.py", code=1)
-    assert TYPED in released.text
+    (directory / "colla.toml").write_text(f'release = "python3 fail.py"\n{settings}')
+    assert TYPED in (await owner.run_colla("deploy", directory, code=1)).text
     await assert_hidden_from(guest, "The release command failed")
 
+    (directory / "colla.toml").write_text(settings)
     (directory / "app.py").write_text(FAILING)
     assert TYPED in (await owner.run_colla("deploy", directory, code=1)).text
     await assert_hidden_from(guest, "It exited with code 1")

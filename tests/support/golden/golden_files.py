@@ -69,6 +69,7 @@ from colla.node.links.peer_rpc import RpcFrame
 from colla.node.monitoring import history, space, usage
 from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.objects import materializer, transfer
+from colla.node.objects.key_values import KeyValue
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes.replica import snapshot_entries
@@ -207,6 +208,7 @@ _TYPES: dict[str, Any] = {
     "json/app-catalog": AppCatalog,
     "json/backup-plan": BackupPlan,
     "json/backup-manifest": BackupManifest,
+    "json/key-value": KeyValue,
     "backup/run-status": BackupRunStatus,
     "json/program-state": ProgramState,
     "json/upgrade-consent": UpgradeConsent,
