@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from support.cluster.small_nodes import (
     measure_volume_bytes,
     start_small_group,
 )
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -35,6 +37,37 @@ async def group(tmp_path: Path) -> AsyncIterator[SmallGroup]:
 async def create_snapshot(group: SmallGroup, app: str) -> str:
     created = await group.owner.run_colla("snapshot", "create", app, "--json")
     return json.loads(created.stdout)["snapshot"]
+
+
+async def test_a_write_fails_before_it_costs_its_apps_manual_snapshot(tmp_path: Path) -> None:
+    async with start_small_group(tmp_path, node_count=1) as group:
+        size_bytes = await group.deploy("share")
+        kept = []
+
+        async def rewrite_and_keep() -> bool:
+            if (await group.rewrite("share", "table", size_bytes * 8 // 10)).status != 200:
+                return False
+            kept.append(f"keep-{len(kept)}")
+            await group.owner.run_colla("snapshot", "create", f"share@{kept[-1]}")
+            return True
+
+        while await rewrite_and_keep():
+            assert len(kept) <= 2 * CONTRIBUTED_BYTES // size_bytes, "manual snapshots have given way"
+        listing = await group.owner.ask(lambda client: client.list_snapshots("share"))
+        assert {snapshot.name for snapshot in listing.snapshots if snapshot.holders} >= set(kept)
+
+        async def read_advice() -> str:
+            text = (await group.owner.run_colla("status", code=None)).text
+            return text if "share@keep-" in text else ""
+
+        advice = await eventually(read_advice, "the advice names the snapshots")
+        for reference in re.findall(r"colla snapshot rm (\S+) --protected", advice):
+            await group.owner.run_colla("snapshot", "rm", reference, "--protected", "--yes")
+
+        async def is_accepted() -> bool:
+            return (await group.rewrite("share", "table", size_bytes * 8 // 10)).status == 200
+
+        await eventually(is_accepted, "the write fits")
 
 
 async def test_a_volume_of_the_default_size_can_be_rewritten_daily(group: SmallGroup) -> None:

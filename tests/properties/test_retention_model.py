@@ -175,7 +175,9 @@ class ModelNode:
         new_count = len(blocks - volume.blocks)
         size_bytes = new_count * STORED_BLOCK_BYTES
         before = [other.history.entries for other in self.volumes]
+        manual = [entry for entry in volume.history.entries if entry.reason == "manual"]
         if await self.space_limiter.free_space_for_content(volume.service, new_count * BLOCK_BYTES):
+            assert all(entry in volume.history.entries for entry in manual), "manual: it gave way to its own"
             assert self.used_bytes + size_bytes <= self.contributed_bytes, "rule 1: the node is overfull"
             volume.commit(blocks)
             return
@@ -183,10 +185,17 @@ class ModelNode:
         needed_bytes = size_bytes
         for other in self.volumes:
             staying = other.blocks | other.join_blocks(lambda entry: entry.is_protected or entry.branch)
+            if other is volume:
+                staying |= other.join_blocks(lambda entry: entry.reason == "manual")
             needed_bytes += len(staying) * STORED_BLOCK_BYTES
         assert needed_bytes > (1 - RESERVED_SHARE) * self.contributed_bytes, (
             "rule 2: history did not give way"
         )
+        if manual and not self.is_attacked:  # The owner follows the advice.
+            self.names.remove(manual[0].name)
+            await volume.snapshots.delete({manual[0].id})
+            await self.write(volume, blocks)
+            return
         assert self.is_attacked, "rule 3: steady use has failed"
 
     async def wait(self, seconds: float) -> None:
@@ -360,7 +369,7 @@ MUTATIONS = {
     "hourly ones stay": (
         retention,
         "may_give_way",
-        lambda entry: entry.reason == "manual",
+        lambda entry, even_manual=False: entry.reason == "manual",
         attack,
         24,
         "rule 2",
@@ -384,7 +393,7 @@ MUTATIONS = {
     "protected ones give way": (
         retention,
         "may_give_way",
-        lambda entry: not entry.branch,
+        lambda entry, even_manual=False: not entry.branch,
         attack,
         24,
         "protection",
@@ -392,7 +401,7 @@ MUTATIONS = {
     "unmerged writes give way": (
         retention,
         "may_give_way",
-        lambda entry: not entry.is_protected,
+        lambda entry, even_manual=False: not entry.is_protected,
         attack,
         24,
         "protection",

@@ -17,6 +17,7 @@ class ServiceSpaceInfo(msgspec.Struct, frozen=True):
         diverged_bytes: Writes that a failover set aside.
         reclaimable_bytes: The history that gives way to writes.
         program_bytes: Earlier programs and values, which are stored as objects.
+        manual_bytes: Manual snapshots, which give way only to the writes of other volumes.
     """
 
     service_id: str
@@ -26,6 +27,7 @@ class ServiceSpaceInfo(msgspec.Struct, frozen=True):
     diverged_bytes: int
     reclaimable_bytes: int
     program_bytes: int
+    manual_bytes: int = 0
 
 
 class NodeSpaceResponse(msgspec.Struct, frozen=True):

@@ -173,7 +173,8 @@ def _measure_group(
         elif usage.is_removed:
             rows.append(replace(row, kind="snapshots", name=usage.service))
         else:
-            old_bytes = usage.protected_bytes + usage.diverged_bytes + usage.reclaimable_bytes
+            kept_bytes = usage.protected_bytes + usage.diverged_bytes + usage.manual_bytes
+            old_bytes = kept_bytes + usage.reclaimable_bytes
             rows += _split_row(replace(row, name=usage.service), [(usage.service, old_bytes)])
     # Without a volume, snapshots consist of objects.
     programs = [(usage.service, usage.program_bytes) for usage in by_id.values()]

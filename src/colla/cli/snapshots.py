@@ -239,8 +239,9 @@ async def create_snapshot(
 ) -> None:
     """Create a snapshot of a service with a volume, while the service keeps running.
 
-    It does not expire. A node that lacks space deletes it after the unprotected automatic ones, and
-    `colla status` warns if no node has it any more. Use `colla backup enable` for copies elsewhere.
+    It does not expire. If a node lacks space, the service's writes fail, and the snapshot stays. It gives way
+    only before another service's writes would fail there, and you get an alert if no node has it any more.
+    Use `colla backup enable` for copies elsewhere.
 
     Examples:
         colla snapshot create wiki

@@ -42,6 +42,7 @@ log = logging.getLogger(__name__)
 
 NODES_ASKED_MAX: Final = 64
 RPC_TIMEOUT_S: Final = 2.0
+SNAPSHOT_ACTIONS: Final = ("delete_diverged", "delete_protected", "delete_manual")
 DISK_FULL: Final = Finding(
     "problem",
     kinds.DISK.code,
@@ -107,6 +108,7 @@ class SpaceMonitor:
                     diverged_bytes=volume.diverged_bytes,
                     reclaimable_bytes=volume.reclaimable_bytes,
                     program_bytes=programs.get(service, 0),
+                    manual_bytes=volume.manual_bytes,
                 )
             )
         return NodeSpaceResponse(
@@ -144,7 +146,10 @@ class SpaceMonitor:
         if self._is_short != (shortage is not None):
             log.info("this node %s", "is running out of space" if shortage else "has enough space again")
         self._is_short = shortage is not None
-        return replace(shortage, advice=await self._add_snapshots(shortage.advice)) if shortage else None
+        if shortage is None:
+            return None
+        alternative = await self._add_snapshots(shortage.alternative) if shortage.alternative else None
+        return replace(shortage, advice=await self._add_snapshots(shortage.advice), alternative=alternative)
 
     def _describe_volume(self, service: ServiceId, space: VolumeSpace) -> VolumeFacts:
         context = self._core().context
@@ -170,14 +175,24 @@ class SpaceMonitor:
         )
 
     async def _add_snapshots(self, advice: SpaceAdvice) -> SpaceAdvice:
-        if advice.volume is None or advice.action not in ("delete_diverged", "delete_protected"):
+        if advice.volume is None or advice.action not in SNAPSHOT_ACTIONS:
             return advice
         history = self._volumes.get_history(advice.volume.service)
-        inputs = (history.entries, advice.volume.protected_bytes, advice.volume.diverged_bytes)
+        inputs = (
+            history.entries,
+            advice.volume.protected_bytes,
+            advice.volume.diverged_bytes,
+            history.space.manual_bytes,
+        )
         if self._measured is None or self._measured[0] != inputs:
             self._measured = (inputs, await history.measure_state())
-        chosen = space_advice.choose_snapshots(self._measured[1], advice)
-        return replace(advice, snapshots=tuple(map(shorten_id, chosen[: space_advice.SNAPSHOTS_NAMED_MAX])))
+        chosen = space_advice.choose_snapshots(self._measured[1], advice)[: space_advice.SNAPSHOTS_NAMED_MAX]
+        names = {entry.id: entry.name for entry in history.entries if entry.name}
+        return replace(
+            advice,
+            snapshots=tuple(map(shorten_id, chosen)),
+            names=tuple(names.get(snapshot, "") for snapshot in chosen),
+        )
 
     async def _authorize(self, caller: NodeId, query: ShortageQuery) -> None:
         role = self._core().membership.role_of(caller)

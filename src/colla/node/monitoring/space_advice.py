@@ -7,6 +7,7 @@ grows and unprotected history therefore cause no early warning. All sizes are by
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Literal, NamedTuple, assert_never
@@ -15,12 +16,14 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.snapshots import PROTECTION_DAYS
+from colla.core.services.manual_snapshots import SnapshotName
 from colla.model import finding_kinds as kinds
 from colla.model.codes import fallback
 from colla.model.findings import Finding, Fix
 from colla.model.ids import RANDOM_ID_BYTES, ServiceId
 from colla.model.text import format_size, format_size_argument
 from colla.model.volume import Count
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.space_limiter import NodeSpace, VolumeSpace, count_available_bytes
 from colla.node.volumes.snapshots import retention
 
@@ -55,7 +58,7 @@ ATTACK_WARNING: Final = (
 
 SpaceAction = Literal[
     "contribute", "raise_share", "free_disk", "delete_data", "purge", "delete_diverged", "delete_protected",
-    "add_disk", "unknown",
+    "add_disk", "delete_manual", "unknown",
 ]  # fmt: skip
 
 
@@ -150,6 +153,7 @@ class SpaceAdvice(msgspec.Struct, frozen=True):
         setting: The new contribution in bytes, or the new share in percent, or 0 if it stays.
         volume: The volume from which to delete.
         snapshots: The short IDs of the snapshots to delete (`choose_snapshots`).
+        names: The name of each of those, which may be empty.
     """
 
     action: Annotated[SpaceAction, fallback("unknown")]
@@ -159,6 +163,7 @@ class SpaceAdvice(msgspec.Struct, frozen=True):
     snapshots: Annotated[
         tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{1,64}\Z")], ...], Meta(max_length=SNAPSHOTS_NAMED_MAX)
     ] = ()
+    names: Annotated[tuple[SnapshotName, ...], Meta(max_length=SNAPSHOTS_NAMED_MAX)] = ()
 
 
 class SpaceShortage(msgspec.Struct, frozen=True):
@@ -167,6 +172,7 @@ class SpaceShortage(msgspec.Struct, frozen=True):
     Attributes:
         is_full: Whether it already refuses a volume's writes.
         largest: The volumes that take the most, largest first.
+        alternative: The manual snapshots that take space, if `advice` is something else.
     """
 
     is_full: bool
@@ -175,6 +181,7 @@ class SpaceShortage(msgspec.Struct, frozen=True):
     object_bytes: Count
     largest: Annotated[tuple[VolumeCharge, ...], Meta(max_length=VOLUMES_NAMED_MAX)]
     advice: SpaceAdvice
+    alternative: SpaceAdvice | None = None
 
 
 def forecast_bytes(volume: VolumeFacts, deleted_bytes: int = 0) -> int:
@@ -190,7 +197,7 @@ def forecast_bytes(volume: VolumeFacts, deleted_bytes: int = 0) -> int:
         int(UNTRIED_COPIES * (volume.untried_bytes - deleted_bytes)),
         space.protected_bytes + volume.refused_bytes,
     )
-    return current_bytes + plain_bytes + space.diverged_bytes + further_bytes
+    return current_bytes + plain_bytes + space.diverged_bytes + space.manual_bytes + further_bytes
 
 
 def find_shortage(node: NodeFacts, *, was_short: bool = False) -> SpaceShortage | None:
@@ -226,7 +233,20 @@ def _build_shortage(
     notable = [volume for volume in volumes if forecast_bytes(volume) >= WORTHWHILE_SHARE * needed_bytes]
     largest = sorted(notable or volumes, key=lambda volume: -volume.kept_bytes)[:VOLUMES_NAMED_MAX]
     charges = tuple(map(_build_charge, largest))
-    return SpaceShortage(_is_full(node), limit_bytes, needed_bytes, node.object_bytes, charges, advice)
+    manual = _advise_on_manual(volumes, FULL_SHARE * limit_bytes)
+    alternative = None if advice.action == "delete_manual" else manual
+    return SpaceShortage(
+        _is_full(node), limit_bytes, needed_bytes, node.object_bytes, charges, advice, alternative
+    )
+
+
+def _advise_on_manual(volumes: Sequence[VolumeFacts], least_bytes: float) -> SpaceAdvice | None:
+    """Return the advice to delete the largest manual snapshots of a volume in use, if they take enough."""
+    in_use = (volume for volume in volumes if volume.is_in_use)
+    volume = max(in_use, key=lambda volume: volume.space.manual_bytes, default=None)
+    if volume is None or volume.space.manual_bytes < max(1.0, least_bytes):
+        return None
+    return SpaceAdvice("delete_manual", volume.space.manual_bytes, volume=_build_charge(volume))
 
 
 def _build_charge(volume: VolumeFacts) -> VolumeCharge:
@@ -279,6 +299,8 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
     if node.disk_limit_bytes - node.offered_bytes >= worthwhile_bytes:
         return SpaceAdvice("contribute", setting=node.disk_limit_bytes + node.object_bytes)
     excess_bytes = needed_bytes - RECOVERED_SHARE * node.limit_bytes
+    if manual := _advise_on_manual(node.volumes, min(excess_bytes, worthwhile_bytes)):
+        return manual
     volumes = sorted(node.volumes, key=lambda volume: -volume.kept_bytes)
     for volume in volumes:
         ample_bytes = _find_amount_to_delete(volume, excess_bytes + worthwhile_bytes)
@@ -331,8 +353,12 @@ def choose_snapshots(history: retention.HistoryState, advice: SpaceAdvice) -> li
         remaining = [entry for entry in staying if entry.id not in deleted]
         return retention.count_needed_bytes(history.old_content or {}, remaining)
 
-    is_diverged = advice.action == "delete_diverged"
-    chosen = list(dict.fromkeys(entry.id for entry in staying if entry.has_unmerged_writes == is_diverged))
+    def is_meant(entry: SnapshotEntry) -> bool:
+        if advice.action == "delete_diverged" or entry.has_unmerged_writes:
+            return advice.action == "delete_diverged" and entry.has_unmerged_writes
+        return entry.is_protected == (advice.action == "delete_protected")
+
+    chosen = list(dict.fromkeys(entry.id for entry in staying if is_meant(entry)))
     allowed_bytes = max(count_kept_bytes(chosen), count_kept_bytes([]) - advice.amount_bytes)
     for spared in chosen[::-1]:
         others = [snapshot for snapshot in chosen if snapshot != spared]
@@ -359,6 +385,10 @@ def describe_shortage(node_name: str, shortage: SpaceShortage) -> Finding:
         verb = "have filled" if shortage.is_full or not shortage.limit_bytes else "are filling"
         text = f"Files that are not colla's {verb} the disk, so {node_name} {state}."
     hint, fixes = _describe_advice(node_name, shortage.advice)
+    if shortage.alternative and shortage.alternative.action == "delete_manual":
+        further_hint, further_fixes = _describe_advice(node_name, shortage.alternative)
+        hint = f"{further_hint} {hint}".strip()
+        fixes = [*fixes, *further_fixes]
     if shortage.is_full:
         return Finding("problem", kinds.NODE_FULL.code, text, hint, tuple(fixes), node=node_name)
     return Finding("warning", kinds.NODE_NEARLY_FULL.code, text, hint, tuple(fixes), node=node_name)
@@ -395,6 +425,11 @@ def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]
             return f"{hint} Let its owner export what is needed, and then free {amount}.", deletions
         case "delete_protected":
             return f"As a last resort, free {amount} of protected snapshots. {ATTACK_WARNING}", deletions
+        case "delete_manual":
+            pairs = itertools.zip_longest(advice.names, advice.snapshots)
+            labels = ", ".join(f"{name}@{label or short}" for label, short in pairs)
+            hint = f"Manual snapshots take {amount} there, and never give way to their own app: {labels}."
+            return f"{hint} Delete one only if the app's owner no longer needs it.", deletions
         case "add_disk":
             hint = (
                 f"Its disk is too small. Replace it with a disk or a node that can contribute {amount}, or "

@@ -150,6 +150,7 @@ class VolumeAccount:
             protected_bytes=stored.protected_bytes,
             diverged_bytes=stored.diverged_bytes,
             reclaimable_bytes=stored.reclaimable_bytes,
+            manual_bytes=stored.manual_bytes,
             cache_bytes=cache_bytes,
             staged_bytes=staged_bytes,
             plain_bytes=plain_bytes,

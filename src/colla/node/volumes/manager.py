@@ -228,7 +228,8 @@ class VolumeManager:
         return volume_replica.directory / LIVE_DIRECTORY
 
     async def _free_space_for_plain_files(self, volume_replica: VolumeReplica) -> None:
-        if self.space_limiter.usage.free_bytes >= 0 and self.space_limiter.can_run(volume_replica.service):
+        space = self.space_limiter.usage.seen_by(volume_replica.service)
+        if space.free_bytes >= 0 and self.space_limiter.can_run(volume_replica.service):
             return
         space = await self.space_limiter.measure_usage()
         if not self.space_limiter.can_run(volume_replica.service):
@@ -236,6 +237,8 @@ class VolumeManager:
         if not self.space_limiter.can_run(volume_replica.service):
             raise NoSpaceError(is_disk_short=space.is_disk_short)
         await self.space_limiter.restore_headroom()
+        # The plain files are charged already, and another volume's manual snapshot may have to make way.
+        await self.space_limiter.free_space(volume_replica.service, 0, uses_reserve=True)
 
     def attach(
         self,

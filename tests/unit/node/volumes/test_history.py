@@ -188,19 +188,20 @@ async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: 
     await primary.do(SaveBranch, 1, 0)
     await group.commit(PathDeletion(b"photo"))
     space = await history.measure_space(at_once=True)
-    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 2]
+    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 1, 1]
     entries = history.entries
-    assert not await release_history([history], 3 * PHOTO_BYTES)
+    assert not await release_history([history], 3 * PHOTO_BYTES, [SERVICE])
     assert history.entries == entries
-    assert await release_history([history], PHOTO_BYTES // 2)
+    assert await release_history([history], PHOTO_BYTES // 2, [SERVICE])
     assert list_ids(primary, "update") == [free_of_charge]
     with primary.data.get_history(SERVICE).read_version(history.find(manual).version):
-        assert not await release_history([history], PHOTO_BYTES // 2)
+        assert not await release_history([history], PHOTO_BYTES // 2, [SERVICE])
+    assert not await release_history([history], PHOTO_BYTES // 2), "its own volume cannot take the space"
     assert "snapshot_pruned" not in primary.notices
-    assert await release_history([history], PHOTO_BYTES // 2)
+    assert await release_history([history], PHOTO_BYTES // 2, [SERVICE])
     assert "snapshot_pruned" in primary.notices
     space = await history.measure_space(at_once=True)
-    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 0]
+    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 0, 0]
 
 
 async def test_a_branch_is_reported_only_once_it_is_synced(

@@ -569,7 +569,7 @@ def test_search_for_files_ends_at_a_part_without_a_head() -> None:
 
 
 async def keep_snapshot(group: Group, tight: VolumeHost, spare_bytes: int) -> None:
-    """Give a node an unprotected manual snapshot of 12 MB, and about this much space beyond its headroom."""
+    """Give a node an unprotected snapshot of 12 MB, and about this much space beyond its headroom."""
     program, a, b = group
     await a.wait_replicated_to(a, b)
     tight.definition = DEFINITION
@@ -579,7 +579,7 @@ async def keep_snapshot(group: Group, tight: VolumeHost, spare_bytes: int) -> No
         await program.sidecar.commit(*file(name, randbytes(1_000_000)))
     await a.wait_replicated_to(a, b)
     await eventually(lambda: tight.volume_replica.committed.position == a.volume_replica.head.position)
-    await tight.data.get_history(SERVICE).retain("manual")
+    await tight.data.get_history(SERVICE).retain("update")
     await program.sidecar.commit(*map(PathDeletion, names))
     await a.wait_replicated_to(a, b)
 
@@ -598,7 +598,7 @@ async def keep_snapshot(group: Group, tight: VolumeHost, spare_bytes: int) -> No
 
 async def has_snapshot(host: VolumeHost) -> bool:
     await host.data.space_limiter.restore_headroom()
-    return any(entry.reason == "manual" for entry in host.data.get_history(SERVICE).entries)
+    return any(entry.reason == "update" for entry in host.data.get_history(SERVICE).entries)
 
 
 async def upload(program: ProxiedProgram, content: bytes, kind: str = "plain") -> None:

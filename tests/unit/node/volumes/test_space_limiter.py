@@ -134,6 +134,55 @@ async def test_no_snapshot_gives_way_to_a_write_that_cannot_fit(pair: Pair) -> N
     assert await store(primary, NEIGHBOR, file(b"film", randbytes(10 * MIB)))
 
 
+async def keep_deleted_film(host: VolumeHost) -> str:
+    """Give the volume a manual snapshot that alone has 6 MiB, and return its ID."""
+    history = host.data.get_history(SERVICE)
+    assert await store(host, SERVICE, file(b"note", b"first"))
+    await eventually(lambda: history.entries, "the protected snapshot is taken, without the film")
+    assert await store(host, SERVICE, file(b"film", randbytes(6 * MIB)))
+    snapshot = await history.retain("manual", name="before-cleanup")
+    assert await store(host, SERVICE, [PathDeletion(b"film")])
+
+    async def is_released() -> bool:
+        return host.volume_replica.head.number <= min(host.volume_replica.held_versions)
+
+    await eventually(is_released, "replication no longer needs the film")
+    return snapshot.id
+
+
+async def test_a_volume_is_refused_before_its_own_manual_snapshot_goes(pair: Pair) -> None:
+    host, _ = pair
+    snapshot = await keep_deleted_film(host)
+    await fill(host, SERVICE)
+    await host.data.space_limiter.restore_headroom()
+    assert host.data.get_history(SERVICE).find(snapshot)
+    assert host.data.space_limiter.get_available_space(SERVICE).write_bytes == 0
+    assert await store(host, NEIGHBOR, file(b"page", randbytes(200_000)))
+    assert host.data.get_history(SERVICE).find(snapshot), "a write that fits takes nothing"
+
+    await host.data.get_history(SERVICE).delete([snapshot])
+    assert await store(host, SERVICE, file(b"film", randbytes(4 * MIB)))
+
+
+async def test_a_manual_snapshot_gives_way_before_another_volume_is_refused(pair: Pair) -> None:
+    host, _ = pair
+    snapshot = await keep_deleted_film(host)
+    assert await store(host, NEIGHBOR, file(b"film", randbytes(11 * MIB)))
+    assert not host.data.get_history(SERVICE).find(snapshot)
+    assert "snapshot_pruned" in host.notices
+    assert await measure_disk_at_rest(host, NEIGHBOR) <= CONTRIBUTED_BYTES
+
+
+async def test_a_manual_snapshot_goes_only_if_a_smaller_contribution_cannot_hold_it(pair: Pair) -> None:
+    host, _ = pair
+    snapshot = await keep_deleted_film(host)
+    for contributed_bytes, stays in ((7 * MIB, True), (4 * MIB, False)):
+        host.contributed_bytes = contributed_bytes
+        await host.data.space_limiter.measure_usage()
+        await host.data.space_limiter.restore_headroom()
+        assert bool(host.data.get_history(SERVICE).find(snapshot)) == stays
+
+
 async def test_write_gets_the_space_that_is_collected_while_it_waits(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,10 +195,10 @@ async def test_write_gets_the_space_that_is_collected_while_it_waits(
     release_history = space_limiter._release_history
     collections = []
 
-    async def release_after_a_collection(lacking_bytes: int) -> bool:
+    async def release_after_a_collection(lacking_bytes: int, yielding: list[ServiceId]) -> bool:
         collections.append(lacking_bytes)
         await primary.data.get_volume_replica(NEIGHBOR).drop_recent_versions()
-        return await release_history(lacking_bytes)
+        return await release_history(lacking_bytes, yielding)
 
     monkeypatch.setattr(space_limiter, "_release_history", release_after_a_collection)
     assert await space_limiter.free_space(NEIGHBOR, 12 * MIB)

@@ -50,7 +50,9 @@ class ReplicaSpace:
         usage = self._space_limiter.recent_usage
         if usage is not self._estimated_usage:
             self._estimated_usage = usage
-            growth_bytes = min(count_storable_bytes(usage, self._service), usage.free_bytes)
+            growth_bytes = min(
+                count_storable_bytes(usage, self._service), usage.seen_by(self._service).free_bytes
+            )
             self._limit_bytes = self._volume_replica.disk_bytes + growth_bytes
         return self._limit_bytes
 

@@ -17,11 +17,13 @@ last two as content, which costs `VolumeSpace.write_cost` for each byte. That pa
 - The stores' free pages and logs give way first. The staged chunks of running uploads give way only if
   unprotected history would not be enough, because they must then be sent again.
 - History gives way to the headroom only until it and the caches are as small as one reserve.
+- Manual snapshots are charged, except in the arithmetic for another volume's write (`NodeSpace.seen_by`).
 
 Invariants:
 - No write is admitted beyond the contribution or the disk's free space. If either has shrunk below what is
   charged, only the reserve for deletions is still given out, and the store's `DELETION_GRACE_BYTES`.
 - Nothing gives way to a write that is known not to fit.
+- A manual snapshot gives way only to another volume's write, or if the stores exceed the contribution.
 - An anonymous upload is not charged. It gets only spare space, and gives way before any cache or snapshot.
 - A volume is refused before any smaller one of the same creator, whatever its primary sends.
 """
@@ -34,7 +36,7 @@ import math
 import shutil
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -64,7 +66,7 @@ RELEASE_ROUNDS_MAX: Final = 8
 
 
 class VolumeSpace(NamedTuple):
-    """What one volume takes on this node. The parts are disjoint, and the first four are a `HistorySpace`.
+    """What one volume takes on this node. The parts are disjoint, and the first five are a `HistorySpace`.
 
     Attributes:
         size_bytes: The volume's size limit, or 0 if it is unknown. This is not one of the parts.
@@ -92,6 +94,7 @@ class VolumeSpace(NamedTuple):
     protected_bytes: int = 0
     diverged_bytes: int = 0
     reclaimable_bytes: int = 0
+    manual_bytes: int = 0
     cache_bytes: int = 0
     staged_bytes: int = 0
     plain_bytes: int = 0
@@ -101,10 +104,14 @@ class VolumeSpace(NamedTuple):
     admitted_bytes: int = 0
 
     @property
+    def stored_bytes(self) -> int:
+        """The part of `charged_bytes` that is in its store."""
+        return self.current_bytes + self.protected_bytes + self.diverged_bytes + self.manual_bytes
+
+    @property
     def charged_bytes(self) -> int:
-        """The space that cannot give way to a write."""
-        stored_bytes = self.current_bytes + self.protected_bytes + self.diverged_bytes
-        return stored_bytes + self.plain_bytes + self.transient_bytes
+        """The space that cannot give way to its own writes."""
+        return self.stored_bytes + self.plain_bytes + self.transient_bytes
 
     @property
     def used_bytes(self) -> int:
@@ -138,6 +145,22 @@ class NodeSpace:
     volumes: Mapping[ServiceId, VolumeSpace]
     disk_free_bytes: float = math.inf
     scratch_bytes: int = 0
+
+    def seen_by(self, writer: ServiceId) -> NodeSpace:
+        """Return the space for a write to one volume, to which the others' manual snapshots give way."""
+        others = {
+            service: volume._replace(
+                manual_bytes=0, reclaimable_bytes=volume.reclaimable_bytes + volume.manual_bytes
+            )
+            for service, volume in self.volumes.items()
+            if volume.manual_bytes and service != writer
+        }
+        return replace(self, volumes={**self.volumes, **others}) if others else self
+
+    @cached_property
+    def manual_bytes(self) -> int:
+        """What the manual snapshots of all volumes take."""
+        return sum(volume.manual_bytes for volume in self.volumes.values())
 
     @cached_property
     def used_bytes(self) -> int:
@@ -212,6 +235,7 @@ def count_available_bytes(space: NodeSpace, service: ServiceId) -> int:
 
     Source: dynamic thresholds in shared buffers (Choudhury and Hahne, IEEE/ACM ToN 1998).
     """
+    space = space.seen_by(service)
     volume = space.volumes.get(service, NO_SPACE)
     siblings = (other for other in space.volumes.values() if other.creator == volume.creator)
     creator_bytes = sum(sibling.charged_bytes for sibling in siblings)
@@ -239,6 +263,7 @@ def _compute_reserve_size(space: NodeSpace, volume: VolumeSpace) -> int:
 
 def count_reserve_bytes(space: NodeSpace, service: ServiceId) -> int:
     """Return what is left of a volume's reserve for deletions."""
+    space = space.seen_by(service)
     volume = space.volumes.get(service, NO_SPACE)
     own_bytes = _compute_reserve_size(space, volume) - volume.overdraft_bytes
     return int(max(0, min(own_bytes, space.unused_reserves_bytes, space.disk_free_bytes)))
@@ -258,8 +283,15 @@ def count_excess_bytes(space: NodeSpace) -> int:
     return min(-space.spare_bytes, dispensable_bytes - space.deletion_reserve_bytes)
 
 
+def count_overrun_bytes(space: NodeSpace) -> int:
+    """Return how much of the manual snapshots must go, because the contribution has shrunk below them."""
+    stored_bytes = sum(volume.stored_bytes for volume in space.volumes.values())
+    return min(space.manual_bytes, stored_bytes - space.contributed_bytes)
+
+
 def compute_available_space(space: NodeSpace, service: ServiceId) -> AvailableSpace:
     """Return a volume's available space. One that the node does not have counts as an empty standby."""
+    space = space.seen_by(service)
     volume = space.volumes.get(service, NO_SPACE)
     write_bytes = max(0, count_available_bytes(space, service)) / volume.write_cost
     reserve_bytes = count_reserve_bytes(space, service) / volume.write_cost
@@ -304,14 +336,15 @@ class SpaceLimiter:
     Args:
         directory: The directory of the volumes, which need not exist yet.
         get_contributed_bytes: Returns `NodeSpace.contributed_bytes`.
-        release_history: Frees about that many bytes of unprotected history, and returns whether it did.
+        release_history: Frees about that many bytes of unprotected history, and returns whether it did. Only
+            the services that it is given may lose manual snapshots.
     """
 
     def __init__(
         self,
         directory: Path,
         get_contributed_bytes: Callable[[], int],
-        release_history: Callable[[int], Awaitable[bool]],
+        release_history: Callable[[int, Collection[ServiceId]], Awaitable[bool]],
     ) -> None:
         self.consumers: dict[ServiceId, SpaceConsumer] = {}
         self.backup_copies: dict[ServiceId, PlainCopy] = {}
@@ -369,7 +402,7 @@ class SpaceLimiter:
             if volume.has_plain_files and not volume.transient_bytes
         }
         for service, size_bytes in sorted(unwritten.items(), key=lambda item: -item[1]):
-            if size_bytes and space.charged_bytes > space.usable_bytes:
+            if size_bytes and space.seen_by(service).charged_bytes > space.usable_bytes:
                 volume = space.volumes[service]
                 volume = volume._replace(has_plain_files=False, plain_bytes=volume.plain_bytes - size_bytes)
                 space = replace(space, volumes={**space.volumes, service: volume})
@@ -479,7 +512,7 @@ class SpaceLimiter:
         if has_plain_files and count_excess_bytes(space) > space.headroom_bytes // 4:
             await self.restore_headroom()
             space = self.usage
-        return max(0, min(count_storable_bytes(space, service), space.free_bytes))
+        return max(0, min(count_storable_bytes(space, service), space.seen_by(service).free_bytes))
 
     def get_running_bytes(self, service: ServiceId) -> int:
         """Return the plain files that a volume's program would need here. A node that mounts needs none."""
@@ -487,7 +520,7 @@ class SpaceLimiter:
 
     def can_run(self, service: ServiceId) -> bool:
         """Return whether the plain files that a volume's program needs are here, or would fit."""
-        space = self.usage
+        space = self.usage.seen_by(service)
         volume = space.volumes.get(service, NO_SPACE)
         if volume is NO_SPACE or not (unwritten_bytes := self.consumers[service].unwritten_bytes):
             return True
@@ -502,13 +535,13 @@ class SpaceLimiter:
             volume = space.volumes.get(service, NO_SPACE)
             return max(content_bytes, math.ceil(content_bytes * volume.write_cost) - volume.staged_bytes)
 
-        return await self._admit(count_needed_bytes)
+        return await self._admit(service, count_needed_bytes)
 
     async def free_space(self, service: ServiceId, size_bytes: int, *, uses_reserve: bool = False) -> bool:
         """Free `size_bytes` on disk that will be charged to a volume, or return False if they may not be."""
         count_allowed_bytes = count_storable_bytes if uses_reserve else count_available_bytes
         return await self._admit(
-            lambda space: size_bytes if size_bytes <= count_allowed_bytes(space, service) else None
+            service, lambda space: size_bytes if size_bytes <= count_allowed_bytes(space, service) else None
         )
 
     async def free_space_for_staging(self, service: ServiceId, size_bytes: int) -> bool:
@@ -518,13 +551,13 @@ class SpaceLimiter:
             staged_bytes = space.volumes.get(service, NO_SPACE).staged_bytes
             return size_bytes if staged_bytes + size_bytes <= count_available_bytes(space, service) else None
 
-        return await self._admit(count_needed_bytes)
+        return await self._admit(service, count_needed_bytes)
 
-    async def _admit(self, count_needed_bytes: Callable[[NodeSpace], int | None]) -> bool:
+    async def _admit(self, service: ServiceId, count_needed_bytes: Callable[[NodeSpace], int | None]) -> bool:
         """Free what the function returns, which is None for a request that must be refused."""
 
         def count_lacking_bytes() -> int | None:
-            space = self.usage
+            space = self.usage.seen_by(service)
             needed_bytes = count_needed_bytes(space)
             return None if needed_bytes is None else max(0, needed_bytes - space.free_bytes)
 
@@ -532,7 +565,8 @@ class SpaceLimiter:
             return True
         async with self._release_lock:
             await self.measure_usage()
-            await self._release(lambda: count_lacking_bytes() or 0)
+            others = [other for other in self.consumers if other != service]
+            await self._release(lambda: count_lacking_bytes() or 0, others)
             return count_lacking_bytes() == 0
 
     # -- giving way -----------------------------------------------------------------------------------------
@@ -548,10 +582,17 @@ class SpaceLimiter:
         """Let caches and history give way until `NodeSpace.headroom_bytes` are free, as far as they can."""
         if count_excess_bytes(await self.measure_usage(at_once=False)) > 0:
             async with self._release_lock:
-                await self._release(lambda: count_excess_bytes(self.usage))
+                await self._release(lambda: count_excess_bytes(self.usage), ())
+        if count_overrun_bytes(self.usage) > 0:
+            async with self._release_lock:
+                space = await self.measure_usage()
+                if (overrun_bytes := count_overrun_bytes(space)) > 0:
+                    # Automatic snapshots go first, but they are no part of the overrun.
+                    overrun_bytes += sum(volume.reclaimable_bytes for volume in space.volumes.values())
+                    await self._release_history(overrun_bytes, list(self.consumers))
 
-    async def _release(self, count_lacking_bytes: Callable[[], int]) -> None:
-        """Delete the least valuable things until nothing is lacking."""
+    async def _release(self, count_lacking_bytes: Callable[[], int], yielding: Collection[ServiceId]) -> None:
+        """Delete the least valuable things until nothing is lacking. `yielding` may lose manual snapshots."""
 
         async def drop_from_each(drop: Callable[[SpaceConsumer], Awaitable[None]]) -> None:
             for service, consumer in list(self.consumers.items()):
@@ -567,13 +608,16 @@ class SpaceLimiter:
             if count_lacking_bytes() <= 0:
                 return
             space = await self.measure_usage()
-            reclaimable_bytes = sum(volume.reclaimable_bytes for volume in space.volumes.values())
+            reclaimable_bytes = sum(
+                volume.reclaimable_bytes + (volume.manual_bytes if service in yielding else 0)
+                for service, volume in space.volumes.items()
+            )
             # Running uploads would have to send their chunks again, while other writes wait.
             if count_lacking_bytes() > reclaimable_bytes:
                 await drop_from_each(lambda consumer: consumer.drop_staged_chunks())
             if (lacking_bytes := count_lacking_bytes()) <= 0:
                 return
-            has_released = await self._release_history(lacking_bytes)
+            has_released = await self._release_history(lacking_bytes, yielding)
             # Even if it found nothing, garbage collection may just have turned old versions into free pages.
             await self.measure_usage()
             await drop_from_each(lambda consumer: consumer.drop_waste())

@@ -231,7 +231,7 @@ class VolumeReplica(RetainedVersions):
             self.disk_bytes,
             synced.written_ms,
             reported,
-            reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
+            reclaimable_bytes=space.reclaimable_bytes + space.manual_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
             used_bytes=synced.size_bytes + self.excluded_bytes,
             space=self.space.classify_space(usage),

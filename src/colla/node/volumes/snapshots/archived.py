@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
@@ -58,9 +59,7 @@ class ArchivedHistory:
 
     @contextlib.asynccontextmanager
     async def _open_volume(self) -> AsyncIterator[VolumeReplica]:
-        no_space = SpaceLimiter(
-            self.path, lambda: 0, lambda lacking_bytes: release_history((), lacking_bytes)
-        )
+        no_space = SpaceLimiter(self.path, lambda: 0, functools.partial(release_history, ()))
         # An archived store has no program and no peers, and its snapshots change only on request.
         volume_replica = VolumeReplica(
             self.service,

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import math
 import time
@@ -73,12 +74,14 @@ class HistorySpace(NamedTuple):
         protected_bytes: Protected snapshots.
         diverged_bytes: Branches with acknowledged or unsent writes.
         reclaimable_bytes: The other snapshots and recent versions, which `release_history` can free.
+        manual_bytes: Manual snapshots. They count before the reclaimable ones.
     """
 
     current_bytes: int = 0
     protected_bytes: int = 0
     diverged_bytes: int = 0
     reclaimable_bytes: int = 0
+    manual_bytes: int = 0
 
 
 def _count_keys(definition: ServiceDefinition) -> int:
@@ -629,8 +632,9 @@ class VolumeHistory(SnapshotHistory):
         protected_bytes = min(last.protected_bytes, disk_bytes)
         diverged_bytes = min(last.diverged_bytes, disk_bytes - protected_bytes)
         reclaimable_bytes = max(0, last.reclaimable_bytes - shrunk_bytes)
-        current_bytes = disk_bytes - protected_bytes - diverged_bytes - reclaimable_bytes
-        return HistorySpace(current_bytes, protected_bytes, diverged_bytes, reclaimable_bytes)
+        manual_bytes = min(last.manual_bytes, disk_bytes - protected_bytes - diverged_bytes)
+        current_bytes = disk_bytes - protected_bytes - diverged_bytes - manual_bytes - reclaimable_bytes
+        return HistorySpace(current_bytes, protected_bytes, diverged_bytes, reclaimable_bytes, manual_bytes)
 
     async def measure_space(self, *, at_once: bool = False) -> HistorySpace:
         """Return what the store's space is used for. Unless `at_once`, this may lag by `MEASURE_SHARE`."""
@@ -641,14 +645,16 @@ class VolumeHistory(SnapshotHistory):
         if is_recent and self.entries is self._measured_entries:
             return self.space
         state = await self.measure_state()
-        staying = [entry for entry in state.entries if not retention.may_give_way(entry)]
+        kept = [entry for entry in state.entries if not retention.may_give_way(entry)]
+        staying = [entry for entry in kept if not retention.may_give_way(entry, even_manual=True)]
         protected = [entry for entry in staying if entry.is_protected]
         protected_bytes = retention.count_needed_bytes(state.old_content or {}, protected)
         staying_bytes = retention.count_needed_bytes(state.old_content or {}, staying)
-        reclaimable_bytes = retention.count_freed_bytes(state, staying)
-        current_bytes = max(0, volume_replica.disk_bytes - staying_bytes - reclaimable_bytes)
+        reclaimable_bytes = retention.count_freed_bytes(state, kept)
+        manual_bytes = retention.count_freed_bytes(state, staying) - reclaimable_bytes
+        current_bytes = max(0, volume_replica.disk_bytes - staying_bytes - reclaimable_bytes - manual_bytes)
         self._space = HistorySpace(
-            current_bytes, protected_bytes, staying_bytes - protected_bytes, reclaimable_bytes
+            current_bytes, protected_bytes, staying_bytes - protected_bytes, reclaimable_bytes, manual_bytes
         )
         self._measured_entries = state.entries
         self._measured_inputs = inputs
@@ -664,16 +670,20 @@ class VolumeHistory(SnapshotHistory):
             if entry.reason == "manual":
                 label = f"{entry.definition.specification.name}@{entry.name or entry.id[:12]}"
                 text = (
-                    f"This node deleted its copy of the snapshot {label}, because a write needed the space."
+                    f"This node deleted its copy of the snapshot {label}, because another volume needed the "
+                    "space, or the node contributes too little."
                 )
                 self.volume_replica.context.notify(LocalEvent("snapshot_pruned", text, self.service))
 
 
-async def release_history(histories: Iterable[VolumeHistory], lacking_bytes: int) -> bool:
+async def release_history(
+    histories: Iterable[VolumeHistory], lacking_bytes: int, yielding: Collection[ServiceId] = ()
+) -> bool:
     """Free about `lacking_bytes` from recent versions and unprotected snapshots, and return whether it did.
 
-    If they do not take that much, no snapshot is deleted. A volume whose disk fails is logged and skipped,
-    because that must not count against the one that needs the space.
+    If they do not take that much, no snapshot is deleted. Only the services in `yielding` may lose manual
+    ones. A volume whose disk fails is logged and skipped, because that must not count against the one that
+    needs the space.
     """
     measured: dict[VolumeHistory, retention.HistoryState] = {}
     for history in list(histories):
@@ -683,7 +693,11 @@ async def release_history(histories: Iterable[VolumeHistory], lacking_bytes: int
             log.warning("volume of %s: cannot measure its snapshots: %s", short_id(history.service), error)
     # A list may have changed during a later measurement. Nothing is awaited until the plans are applied.
     states = [
-        history.build_state(state.old_content, state.held_versions) for history, state in measured.items()
+        dataclasses.replace(
+            history.build_state(state.old_content, state.held_versions),
+            yields_manual=history.service in yielding,
+        )
+        for history, state in measured.items()
     ]
     plans = retention.plan_retention(states, lacking_bytes)
     freed_bytes = [

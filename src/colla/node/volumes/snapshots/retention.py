@@ -70,6 +70,7 @@ class HistoryState:
         last_periodic: The last hourly or scheduled snapshot that was taken, even if it is gone.
         old_content: The space of the entries' versions, or None if it has not been measured.
         held_versions: The numbers of the versions that are being read, so that their space cannot be freed.
+        yields_manual: Whether its manual snapshots may give way, which they never do to its own writes.
     """
 
     entries: tuple[SnapshotEntry, ...]
@@ -79,6 +80,7 @@ class HistoryState:
     last_periodic: SnapshotEntry | None = None
     old_content: OldContent | None = None
     held_versions: Collection[int] = ()
+    yields_manual: bool = False
 
 
 @dataclass
@@ -124,9 +126,9 @@ def count_freed_bytes(history: HistoryState, remaining: Sequence[SnapshotEntry])
     return sum(old_content.values()) - count_needed_bytes(old_content, remaining, history.held_versions)
 
 
-def may_give_way(entry: SnapshotEntry) -> bool:
-    """Return whether a write may take a snapshot's space."""
-    return not (entry.is_protected or entry.has_unmerged_writes)
+def may_give_way(entry: SnapshotEntry, *, even_manual: bool = False) -> bool:
+    """Return whether a write to the same volume may take a snapshot's space, or `even_manual` to another."""
+    return not (entry.is_protected or entry.has_unmerged_writes) and (even_manual or entry.reason != "manual")
 
 
 def correct_times(entries: Sequence[SnapshotEntry], clock_s: float, wall_s: float) -> list[float]:
@@ -374,7 +376,10 @@ def _release_space(histories: Sequence[HistoryState], plans: list[RetentionPlan]
     Those are the manual ones, then those of small histories, then the newest. Deleting one at a time would
     not do, because content is freed only with the last snapshot that shares it.
     """
-    kept = [[entry for entry in plan.entries if not may_give_way(entry)] for plan in plans]
+    kept = [
+        [entry for entry in plan.entries if not may_give_way(entry, even_manual=history.yields_manual)]
+        for history, plan in zip(histories, plans, strict=True)
+    ]
     freed_bytes = list(map(count_freed_bytes, histories, kept, strict=False))
     if sum(freed_bytes) < lacking_bytes:
         return
@@ -382,7 +387,7 @@ def _release_space(histories: Sequence[HistoryState], plans: list[RetentionPlan]
         (index, entry)
         for index in sorted(range(len(plans)), key=freed_bytes.__getitem__)
         for entry in reversed(plans[index].entries)
-        if may_give_way(entry)
+        if may_give_way(entry, even_manual=histories[index].yields_manual)
     ]
     for index, entry in sorted(candidates, key=lambda candidate: candidate[1].reason != "manual"):
         cost_bytes = freed_bytes[index] - count_freed_bytes(histories[index], [*kept[index], entry])

@@ -47,9 +47,9 @@ class VolumeHistories:
         """Return the history of each open volume replica that has snapshots."""
         return [history for history in self._histories.values() if history.entries]
 
-    async def release(self, lacking_bytes: int) -> bool:
+    async def release(self, lacking_bytes: int, yielding: Collection[ServiceId]) -> bool:
         """Call `release_history` for all volumes."""
-        return await release_history(self._histories.values(), lacking_bytes)
+        return await release_history(self._histories.values(), lacking_bytes, yielding)
 
     async def update(self, service: ServiceId) -> None:
         """Take and expire a volume's snapshots as they are due."""
