@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 from support.sim.sim_groups import start_sim_group
 
+from colla.core.contract.effects import RequestRefusal
 from colla.core.services.requests import CreateService, SetActive
-from colla.model.errors import CollaError
 
 
 @pytest.mark.standard
@@ -22,7 +22,7 @@ def test_only_the_end_of_its_restore_lets_a_service_start() -> None:
     group.run(5.0)
     for host in (owner, administrator):
         refusal = group.call(host, SetActive(service, True))
-        assert isinstance(refusal, CollaError) and refusal.code == "not_ready"
+        assert isinstance(refusal, RequestRefusal) and refusal.code == "not_ready"
 
     group.call(owner, SetActive(service, True, ends_restore=True))
     group.run(20.0)
