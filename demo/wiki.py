@@ -53,7 +53,7 @@ class WikiHandler(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    directory = Path(os.environ.get("COLLA_DATA") or os.environ["HOME"])
+    directory = Path(os.environ.get("COLLA_DATA") or os.environ["TMPDIR"])
     WikiHandler.database = sqlite3.connect(directory / "wiki.db", check_same_thread=False)
     WikiHandler.database.execute(f"PRAGMA journal_mode = {os.environ.get('JOURNAL', 'WAL')}")
     WikiHandler.database.execute("CREATE TABLE IF NOT EXISTS sentences (text)")

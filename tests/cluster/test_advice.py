@@ -247,7 +247,8 @@ CASES |= {
 @covers("deploy --volume")
 def writes_to_home_directory(user: AdviceUser) -> None:
     files = {"app.py": "import pathlib; (pathlib.Path.home() / 'notes').write_text('a')" + SERVER}
-    user.follow_flags(user.deploy(files), files)
+    user.follow_flags(user.deploy(files, "", 1), files)
+    user.wait_for_page()
     assert "outside a volume" not in user.run(f"why {user.name}")
 
 
@@ -261,7 +262,7 @@ def writes_beside_the_volume(user: AdviceUser) -> None:
     user.deploy(files)
     user.wait_for_page()
     volume = user.ask(lambda client: client.get_service(user.name)).specification.volume
-    assert (volume.paths, volume.exclude) == (("/app/media", "/app/logs"), ("/app/logs",))
+    assert (volume.paths, volume.exclude) == (("/app/media", "/home", "/app/logs"), ("/app/logs",))
     assert user.execute("cat logs/a").startswith("b")
 
 

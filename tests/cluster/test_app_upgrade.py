@@ -162,7 +162,9 @@ async def test_an_image_is_deployed_although_tmp_is_small(attic: RealNode, tmp_p
 
 
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem())
-async def test_owner_is_warned_about_settings_outside_every_volume(attic: RealNode, tmp_path: Path) -> None:
+async def test_settings_outside_every_volume_are_discarded_only_with_consent(
+    attic: RealNode, tmp_path: Path
+) -> None:
     harmless = "mkdir /config /empty; date | tee /tmp/a /etc/timezone /config/app.log; "
     registry.publish("pad", harmless + SERVE % "one")
     (compose := tmp_path / "pad.yaml").write_text(PAD % "first")
@@ -175,6 +177,17 @@ async def test_owner_is_warned_about_settings_outside_every_volume(attic: RealNo
 
     await eventually(is_warned, "the owner is warned")
     assert "wrote /config/settings outside a volume" in (await attic.run_colla("why", "pad")).output
+
+    for command in (
+        "restart pad", "stop pad", "env set pad A=b", "secret set pad KEY --generate", "rollback pad",
+        "rename service pad other", "volume set pad --replicas 2", "node drain --now", "down",
+        f"deploy {compose} --env A=b",
+    ):  # fmt: skip
+        assert "wrote /config/settings" in (await attic.run_colla(*command.split(), code=1)).text
+    assert "unchanged" in (await attic.run_colla("deploy", compose)).output
+    assert "dark" in (await attic.run_colla("exec", "pad", "--", "cat", "/config/settings")).output
+    await attic.run_colla("deploy", compose, "--env", "A=b", "--grant", "discard")
+    await attic.run_colla("restart", "pad")
     await remove_pad(attic)
 
 

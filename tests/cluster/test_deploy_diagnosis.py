@@ -340,10 +340,10 @@ def test_lack_of_capacity_is_reported_before_upload(attic: RealNode, tmp_path: P
 
 
 def test_failing_front_page_and_unpersisted_writes_are_reported(attic: RealNode, tmp_path: Path) -> None:
-    writes = "import pathlib; (pathlib.Path.home() / 'notes.json').write_text('[]')\n"
+    writes = "import pathlib; pathlib.Path('/tmp/notes.db').write_text('[]')\n"
     result = deploy(attic, tmp_path / "half", {"app.py": writes + SERVES.format("os.environ['TITLE']")})
     assert result.exit_code == 0 and "KeyError: 'TITLE'" in result.stderr
-    assert re.search(r"~/notes\.json.*--volume '~'", colla(attic, "why", "half").stderr)
+    assert re.search(r"/tmp/notes\.db.*--volume /data", colla(attic, "why", "half").stderr)
 
 
 REFUSES_HOST = """import wsgiref.simple_server

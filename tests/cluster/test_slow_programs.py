@@ -20,7 +20,7 @@ BUSY_FOR_160_S = """
 import http.server, os, time
 until_s = time.monotonic() + 160
 while time.monotonic() < until_s:
-    with open(os.path.expanduser("~/index"), "wb") as file:
+    with open("/tmp/index", "wb") as file:
         file.write(bytes(100_000))
     slice_s = time.process_time() + 0.015
     while time.process_time() < slice_s:

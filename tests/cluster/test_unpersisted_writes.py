@@ -21,9 +21,9 @@ async def test_status_suggests_a_volume_until_the_next_deploy(tmp_path):
 
         async def warned(wanted: bool) -> bool:
             status = await node.ask(lambda client: client.get_status())
-            return any("--volume '~/.diary'" in finding.text for finding in status.findings) == wanted
+            return any("written to /tmp" in finding.text for finding in status.findings) == wanted
 
-        await offer("mkdir ~/.diary; date > ~/.diary/today")
-        await eventually(lambda: warned(True), "the owner is warned")
+        await offer("(while sleep 1; do date >> /tmp/diary; done &)")
+        await eventually(lambda: warned(True), "the owner is warned", limit_s=120)
         await offer("true")
         await eventually(lambda: warned(False), "the warning is gone")

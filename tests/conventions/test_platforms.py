@@ -15,7 +15,7 @@ LINUX_ONLY = (
     "capture/", "environments/cgroups.py", "environments/conformance/", "environments/container/",
     "environments/kubernetes/", "environments/memory_", "environments/packages.py", "environments/process.py",
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py",
-    "environments/host_programs.py", "recipes/wiki/",
+    "environments/home_mounts.py", "environments/host_programs.py", "recipes/wiki/",
     "environments/terminal.py", "node/volumes/ingest/sidecar_socket.py", "node/volumes/mount/",
     "volume_fs/connections.py", "volume_fs/mount.py", "volume_fs/server.py",
     # Features that other systems refuse with `require_linux`.

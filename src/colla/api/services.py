@@ -15,6 +15,8 @@ from colla.model.service_state import ServiceState
 
 OLD_NODES_GRANT = "old-nodes"
 """The value of `--grant` that sets `DeployRequest.excludes_old_nodes`."""
+DISCARD_GRANT = "discard"
+"""The value of `--grant` that sets `DeployRequest.discards_data`."""
 
 
 class ReplicaLocationInfo(msgspec.Struct, frozen=True):
@@ -369,6 +371,14 @@ class ReplicaStatsInfo(msgspec.Struct, frozen=True):
     """A sample of the files that the replica wrote outside a volume. They are lost when the replica stops."""
 
 
+class UnpersistedData(msgspec.Struct, frozen=True):
+    """Data that the replica on `node` has written outside a volume, and that is lost when it stops."""
+
+    node: str
+    warning: str
+    """Names a few of the files, and says how to keep such files."""
+
+
 class DeployRequest(msgspec.Struct, frozen=True):
     """A request to create a service, or to update the member's service of the same name.
 
@@ -420,6 +430,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     excludes_old_nodes: bool = False
     """Whether to go ahead if nodes are too old for the settings, and the service is then left without a node
     or a spare. Otherwise the request fails with `old_nodes`.
+    """
+    discards_data: bool = False
+    """Whether to replace replicas that are known to have data outside the volume. Otherwise the request fails
+    with `discards_data`.
     """
 
     def __repr__(self) -> str:

@@ -59,8 +59,8 @@ HideGrantOption = Annotated[
     list[str] | None,
     typer.Option(
         "--grant",
-        metavar="hide:PATH",
-        help="Confirm that the app will no longer see its data there. Repeatable.",
+        metavar="RISK",
+        help="Accept a risk that the command has named, such as `hide:PATH` or `discard`. Repeatable.",
     ),
 ]
 FromOption = Annotated[
@@ -296,7 +296,9 @@ def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
     from colla.project.grants import is_confirmation
 
     if not all(map(is_confirmation, names or ())):
-        raise typer.BadParameter("an app can only be granted hide:PATH or old-nodes", param_hint="--grant")
+        raise typer.BadParameter(
+            "an app can only be granted hide:PATH, discard or old-nodes", param_hint="--grant"
+        )
     return tuple(names or ())
 
 

@@ -476,8 +476,6 @@ async def _attempt_deploy(
         before = await _find_service(client, plan.specification.name)
         if plan.proposal and not (before and before.specification.volume):
             out.warn(plan.proposal)
-        if before is not None:
-            await warn_about_unpersisted_files(context, client, before)
         is_own = before is not None and before.owner == (await client.get_node()).member_name
         deployed = before.specification if before and is_own else None
         on_import = partial(show_import, out, progress, plan.specification.name)

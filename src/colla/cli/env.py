@@ -7,10 +7,11 @@ from typing import Annotated
 import typer
 
 from colla.api.variables import ChangeVariablesRequest
-from colla.cli.command import WAIT_S, ServiceArgument, TimeoutOption, WaitOption, parse_option
+from colla.cli.command import WAIT_S, ServiceArgument, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, parse_pairs
 from colla.cli.secret import report_restart
+from colla.cli.unpersisted import confirm_discarding
 from colla.model.errors import CollaError
 from colla.model.service import substitute_secrets
 from colla.model.service_variables import POD_SECRET_PREFIX
@@ -36,6 +37,7 @@ async def set_variables(
     container: ContainerOption = "",
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
+    yes: YesOption = False,
 ) -> None:
     """Set or remove environment variables of a service. Its replicas restart one by one.
 
@@ -61,14 +63,20 @@ async def set_variables(
             f"Changed {format_list([*values, *names])} of" if values else f"Removed {format_list(names)} from"
         )
     request = ChangeVariablesRequest(set=values, unset=names, container=container)
-    await _change(context, service, request, action, timeout if wait else None)
+    await _change(context, service, request, action, timeout if wait else None, yes)
 
 
 async def _change(
-    context: CommandContext, service: str, request: ChangeVariablesRequest, action: str, wait_s: float | None
+    context: CommandContext,
+    service: str,
+    request: ChangeVariablesRequest,
+    action: str,
+    wait_s: float | None,
+    yes: bool,
 ) -> None:
     async with context.open_client() as client:
         before = await client.get_service(service)
+        await confirm_discarding(context, client, service, yes)
         change = await client.change_variables(service, request)
         context.out.warn(*change.findings)
         if not change.changes:

@@ -17,7 +17,7 @@ import typer
 
 from colla.api.local_node import ContributeResponse, LocalNodeInfo
 from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX, record_disk_size
-from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
+from colla.cli.command import TimeoutOption, YesOption, identify_node, read_node_identity, wait_for_exit
 from colla.cli.completion import complete_services
 from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
 from colla.cli.contribution import (
@@ -32,6 +32,7 @@ from colla.cli.contribution import (
 from colla.cli.event_streams import follow_node_events
 from colla.cli.host_setup import report_setup, warn_about_environments
 from colla.cli.output import StatusLine, format_count, format_replicas, format_size
+from colla.cli.unpersisted import confirm_discarding_here
 from colla.cli.up import kill_hung_node, release_volume_files, stop_service
 from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
@@ -66,6 +67,7 @@ async def down(
         typer.Option("--keep-replicas", help="Leave the replicas running. `colla up` reattaches to them."),
     ] = False,
     force: ForceOption = False,
+    yes: YesOption = False,
 ) -> None:
     """Stop this node. To stop a service instead, use `colla stop`.
 
@@ -78,6 +80,8 @@ async def down(
         colla down --keep-replicas
     """
     directory = context.find_group_directory()
+    if not keep_replicas:
+        await confirm_discarding_here(context, yes)
     until_s = time.monotonic() + STOP_TIMEOUT_S
     name = f"for {directory.name}"
     if (upgrading := find_upgrading_node(directory)) is not None:
@@ -408,6 +412,7 @@ async def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until all replicas have moved (the default).")
     ] = True,
     timeout: TimeoutOption = DRAIN_TIMEOUT_S,
+    yes: YesOption = False,
 ) -> None:
     """Move all replicas from this node to other nodes, and accept none until `colla node resume`.
 
@@ -422,6 +427,7 @@ async def drain(
         colla node drain
         colla node drain --now
     """
+    await confirm_discarding_here(context, yes)
     if now:
         await _pause(context, wait=wait)
         return

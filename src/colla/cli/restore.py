@@ -26,6 +26,7 @@ from colla.cli.snapshot_selection import (
     make_missing_state_error,
     resolve_snapshot,
 )
+from colla.cli.unpersisted import confirm_discarding, warn_about_discarding
 from colla.client.client import Client
 from colla.model import finding_kinds as kinds
 
@@ -214,6 +215,7 @@ async def _restore_archive(
     has_volume = before.specification.volume is not None
     notice = UNDO_NOTICE if has_volume else "It has no volume, so it gets only the keys and the secrets."
     context.out.note(f"{name} will be restored from {archive}. {notice}")
+    await warn_about_discarding(context, client, name)
     context.confirm("Restore it?", yes)
     with context.out.show_progress(f"{name}: restoring"):
         outcome = await client.import_volume(name, archive)
@@ -337,6 +339,7 @@ async def rollback(
                 f"{format_time(snapshot.at_s)} ({format_size(snapshot.size_bytes)}). {UNDO_NOTICE}"
             )
             context.confirm("Roll back both?", yes)
+        await confirm_discarding(context, client, name, yes)
         before = await client.get_service(name)
         with context.out.show_progress(f"{name}: rolling back"):
             outcome = await client.rollback(name, restore_volume=with_volume)

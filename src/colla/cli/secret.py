@@ -16,10 +16,12 @@ from colla.cli.command import (
     ServiceArgument,
     TimeoutOption,
     WaitOption,
+    YesOption,
     wait_for_replicas,
 )
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_stored_on, format_time
+from colla.cli.unpersisted import confirm_discarding
 from colla.client.client import Client
 from colla.files.text_files import decode_text
 from colla.model.errors import CollaError
@@ -45,6 +47,7 @@ async def set_secrets(
     generate: Annotated[bool, typer.Option("--generate", help="Make a random value for each NAME.")] = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
+    yes: YesOption = False,
 ) -> None:
     """Set secrets of a service. The values come from a prompt, from stdin or from a file.
 
@@ -68,6 +71,7 @@ async def set_secrets(
         raise CollaError("bad_usage", "--generate needs names, and reads no file.", "Name only the secrets.")
     async with context.open_client() as client:
         before = await _get_deployed_service(client, service)
+        await confirm_discarding(context, client, service, yes)
         change = await client.set_secrets(service, values)
         text = f"Set {format_list(sorted(values))} for {change.name}"
         await report_restart(context, client, before, change, text, timeout if wait else None)
@@ -145,6 +149,7 @@ async def remove_secret(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The secret.")],
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
+    yes: YesOption = False,
 ) -> None:
     """Remove a secret. The replicas restart one by one without it.
 
@@ -153,6 +158,7 @@ async def remove_secret(
     """
     async with context.open_client() as client:
         before = await _get_deployed_service(client, service)
+        await confirm_discarding(context, client, service, yes)
         change = await client.remove_secret(service, name)
         text = f"Removed {name} from {change.name}"
         await report_restart(context, client, before, change, text, timeout if wait else None)

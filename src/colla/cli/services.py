@@ -50,6 +50,7 @@ from colla.cli.output import (
 )
 from colla.cli.own_login import note_client_addresses, set_own_login
 from colla.cli.service_access import check_active
+from colla.cli.unpersisted import confirm_discarding, warn_about_discarding
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX, OwnLogin
@@ -185,19 +186,24 @@ async def activate(
         await report_change(context, client, change, f"Activated {change.name}", timeout if wait else None)
 
 
-async def deactivate(context: CommandContext, name: ServiceArgument) -> None:
+async def deactivate(context: CommandContext, name: ServiceArgument, yes: YesOption = False) -> None:
     """Deactivate a service and stop its replicas. You can activate it again later.
 
     Examples:
         colla stop blog
     """
     async with context.open_client() as client:
+        await confirm_discarding(context, client, name, yes)
         change = await client.deactivate(name)
     context.out.print_result(change, f"Deactivated {change.name}. Its replicas are stopping.")
 
 
 async def restart(
-    context: CommandContext, name: ServiceArgument, wait: WaitOption = True, timeout: TimeoutOption = WAIT_S
+    context: CommandContext,
+    name: ServiceArgument,
+    wait: WaitOption = True,
+    timeout: TimeoutOption = WAIT_S,
+    yes: YesOption = False,
 ) -> None:
     """Replace the replicas of a service one by one, with the same files and configuration.
 
@@ -209,6 +215,7 @@ async def restart(
     async with context.open_client() as client:
         before = await client.get_service(name)
         check_active(before)
+        await confirm_discarding(context, client, name, yes)
         await client.restart(name)
         report = await client.get_service(name)
         if wait:
@@ -225,6 +232,7 @@ async def scale(
     replicas: Annotated[int, typer.Argument(min=1, max=REPLICAS_MAX, help="The number of replicas.")],
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
+    yes: YesOption = False,
 ) -> None:
     """Set the number of replicas of a stateless service.
 
@@ -235,12 +243,15 @@ async def scale(
         colla scale blog 5
     """
     async with context.open_client() as client:
-        if (await client.get_service(name)).specification.volume:
+        before = await client.get_service(name)
+        if before.specification.volume:
             raise CollaError(
                 "bad_replicas",
                 f"{name} has a volume, so it always runs one replica.",
                 f"To store it on that many nodes, run `colla volume set {name} --replicas {replicas}`.",
             )
+        if replicas < len(before.locations):
+            await confirm_discarding(context, client, name, yes)
         change = await client.scale(name, replicas)
         text = f"Scaled {change.name} to {format_replicas(replicas)}"
         await report_change(context, client, change, text, timeout if wait else None)
@@ -251,6 +262,7 @@ async def set_allowed_nodes(
     name: ServiceArgument,
     who: Annotated[list[str], typer.Argument(help=RUNS_ON_HELP)],
     add: Annotated[bool, typer.Option("--add", help="Keep those who are allowed now.")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Choose which members and nodes may run a service.
 
@@ -268,6 +280,8 @@ async def set_allowed_nodes(
         if add:
             both = dict.fromkeys((*(await client.get_service(name)).runs_on, *who))
             who = ["any"] if "any" in both else [entry for entry in both if entry != "mine"] or ["mine"]
+        elif who != ["any"]:
+            await confirm_discarding(context, client, name, yes)
         change = await client.set_allowed_nodes(name, who)
         report = await client.get_service(change.name)
     context.out.print_result(
@@ -315,6 +329,7 @@ async def remove_service(
             how = f" permanently, with its volume? {retention}"
         else:
             how = f"? Its volume is kept for {REMOVED_RETENTION_DAYS} days."
+        await warn_about_discarding(context, client, name)
         context.confirm(
             f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
         )
@@ -349,6 +364,7 @@ async def rename(
     kind: Annotated[Renamable, typer.Argument(metavar="KIND", help="service, node or member.")],
     name: Annotated[str, typer.Argument(help="The current name.")],
     new: Annotated[str, typer.Argument(metavar="NEW_NAME", help="The new name.")],
+    yes: YesOption = False,
 ) -> None:
     """Rename a service, a node or a member. You can rename your own, and administrators can rename any.
 
@@ -362,6 +378,8 @@ async def rename(
     """
     async with context.open_client() as client:
         calls = {"service": client.rename_service, "node": client.rename_node, "member": client.rename_member}
+        if kind == Renamable.SERVICE:
+            await confirm_discarding(context, client, name, yes)
         response = await calls[kind](name, new)
     report_group_change(context, response, f"Renamed {name} to {new}.")
 

@@ -16,6 +16,7 @@ from colla.cli.context import CommandContext, poll_until
 from colla.cli.deploy import format_node_names
 from colla.cli.output import format_duration, format_list
 from colla.cli.service_access import check_active
+from colla.cli.unpersisted import confirm_discarding, warn_about_discarding
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -43,6 +44,7 @@ async def move_service(
     context: CommandContext,
     name: ServiceArgument,
     node: Annotated[str, typer.Argument(help="The node to move it to.", autocompletion=complete_nodes)],
+    yes: YesOption = False,
 ) -> None:
     """Move a service to another node, without losing a write.
 
@@ -58,6 +60,7 @@ async def move_service(
         if any(node in (location.node, location.node_name) for location in before.locations):
             context.out.print_result(before, f"{before.name} already runs on {node}.")
             return
+        await confirm_discarding(context, client, name, yes)
         with context.out.show_progress(f"{before.name}: moving to {node}"):
             try:
                 moved = await client.move_service(name, node)
@@ -107,6 +110,8 @@ async def drill(
     steps: list[DrillStep] = []
     async with context.open_client() as client:
         plan = await _plan_drill(context, client, name)
+        for service in plan:
+            await warn_about_discarding(context, client, service)
         moves = "; ".join(f"{service} to {format_list(nodes)}" for service, nodes in plan.items())
         context.confirm(
             f"Move {moves} and back? Each move can cause a short pause.", yes, "Nothing was moved."

@@ -25,6 +25,7 @@ from colla.cli.snapshot_selection import (
     make_missing_state_error,
     resolve_snapshot,
 )
+from colla.cli.unpersisted import confirm_discarding
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
@@ -174,7 +175,7 @@ async def configure_volume(
     elif consistency == "consistent":
         await _make_consistent(context, name)
     elif replicas:
-        await _scale_volume(context, name, replicas)
+        await _scale_volume(context, name, replicas, yes)
     else:
         await _resize_volume(context, name, size)
 
@@ -211,11 +212,12 @@ async def _make_consistent(context: CommandContext, name: str) -> None:
     )
 
 
-async def _scale_volume(context: CommandContext, name: str, replicas: int) -> None:
+async def _scale_volume(context: CommandContext, name: str, replicas: int, yes: bool) -> None:
     async with context.open_client() as client:
         if not (volume := (await client.get_service(name)).specification.volume):
             hint = f"To change the number of replicas, run `colla scale {name} {replicas}`."
             raise CollaError("no_volume", f"{name} has no volume.", hint)
+        await confirm_discarding(context, client, name, yes)
         change = await client.scale(name, replicas)
     if replicas == 1 or (replicas == 2 and volume.min_replicas != 2):
         context.out.warn(f"min_replicas of {name} is 1, so a write can be acknowledged from one disk.")

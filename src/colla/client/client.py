@@ -153,6 +153,7 @@ from colla.api.services import (
     ServiceInfo,
     ServiceLogLine,
     ServiceNodeRequest,
+    UnpersistedData,
     WhyResponse,
 )
 from colla.api.snapshots import (
@@ -764,6 +765,15 @@ class Client:
     async def get_stats(self, name: str) -> tuple[ReplicaStatsInfo, ...]:
         """Return the CPU time, memory and process count of each running replica of a service."""
         return await self._call("GET", f"services/{_quote_segment(name)}/stats", tuple[ReplicaStatsInfo, ...])
+
+    async def list_unpersisted(self, name: str) -> tuple[UnpersistedData, ...]:
+        """Return the data that a service's replicas are known to have outside its volume, and would lose."""
+        path = f"services/{_quote_segment(name)}/unpersisted"
+        return await self._call("GET", path, tuple[UnpersistedData, ...])
+
+    async def list_local_unpersisted(self) -> tuple[UnpersistedData, ...]:
+        """Like `list_unpersisted`, for the replicas of all services on this node."""
+        return await self._call("GET", "unpersisted", tuple[UnpersistedData, ...])
 
     async def deploy(self, request: DeployRequest) -> ServiceChangeResponse:
         """Create a service or update the one of the same name, without waiting for replicas to start.

@@ -227,6 +227,8 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
         own_ports: The ports of 127.0.0.1 in that network that lead to the egress destination `colla:self`.
         required_containers: In an update, the containers that worked in the version before. The replica is
             ready only once they work, and fails if one stays down.
+        protects_home: Whether a program's home directory should be read-only unless it is in the volume, with
+            only the caches in it on scratch space. It has no effect on a container.
     """
 
     specification: Specification
@@ -241,6 +243,7 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     own_hosts: tuple[str, ...] = ()
     own_ports: tuple[int, ...] = ()
     required_containers: tuple[str, ...] = ()
+    protects_home: bool = False
 
     @property
     def variables(self) -> dict[str, str]:

@@ -119,10 +119,23 @@ class ResourceLimits(msgspec.Struct, frozen=True):
         )
 
 
+VOLUME_PATHS_MAX = 16
+HOME_DIRECTORY = "/home"
+"""The volume path that stands for a program's home directory, `~`."""
+HOME_CACHES = (".cache", ".npm", ".gunicorn")
+"""The directories of `~` that are scratch space, unless a volume path is or lies in one."""
+
+
+def is_covered(path: str, outer: str) -> bool:
+    """Return whether a volume that has the path `outer` keeps the files at `path`."""
+    caches = tuple(f"{outer}/{name}/" for name in HOME_CACHES if outer == HOME_DIRECTORY)
+    return f"{path}/".startswith(f"{outer}/") and not f"{path}/".startswith(caches)
+
+
 class VolumeSpec(msgspec.Struct, frozen=True):
     """A service's volume: the directories that persist across replicas and are replicated to other nodes."""
 
-    paths: Annotated[tuple[_Directory, ...], Meta(min_length=1, max_length=16)] = ("/data",)
+    paths: Annotated[tuple[_Directory, ...], Meta(min_length=1, max_length=VOLUME_PATHS_MAX)] = ("/data",)
     """The absolute paths at which the service's programs see the persistent directories."""
     consistency: Literal["consistent", "available"] | None = None
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
@@ -168,8 +181,8 @@ class VolumeSpec(msgspec.Struct, frozen=True):
 
     def add_paths(self, requested: tuple[str, ...]) -> tuple[str, ...]:
         """Return `paths`, followed by those of `requested` that they do not cover."""
-        covered = tuple(f"{path}/" for path in self.paths)
-        return (*self.paths, *(path for path in requested if not f"{path}/".startswith(covered)))
+        added = (path for path in requested if not any(is_covered(path, outer) for outer in self.paths))
+        return (*self.paths, *added)
 
 
 NAMED_MAX = 64

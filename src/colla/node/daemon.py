@@ -396,6 +396,7 @@ class NodeDaemon(DaemonBase):
             is_trusted=lambda service: self.core.services.executor.is_trusted(service),
             own_address=lambda service: self.tunnels.find_own_address(service),
             find_base_url=lambda service: self.tunnels.find_base_url(service),
+            find_service=lambda service: self.core.catalog.service(service),
             list_pinned=lambda: self.standby.list_pinned(),
             launch_stateful=lambda effect: self.release_phase.launch_stateful(effect),
         )

@@ -17,12 +17,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from colla.model.home_directory import omit_added_home
 from colla.model.mount_changes import find_hidden_paths, keep_one_to_one, list_mounts, match_containers
-from colla.model.service import VOLUMES, ContainerMount, Specification, VolumeSpec
+from colla.model.service import HOME_DIRECTORY, VOLUMES, ContainerMount, Specification, VolumeSpec
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
 from colla.model.volume_layout import is_within, volume_name
 from colla.project.compose.bind_directories import has_entries
-from colla.project.deploy_plan import DeployPlan, StagedDirectory
+from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory
 from colla.project.grants import HIDE_PREFIX, GrantRequest, HiddenDataError
 from colla.project.volumes import LocalData, is_in_volume
 
@@ -50,7 +51,15 @@ def keep_deployed_data(
         if pattern not in deployed.volume.exclude and _may_match_data(pattern, deployed, deployed.volume)
     ]
     added = [path for path in volume.paths if path != VOLUMES and not is_in_volume(deployed, path)]
-    for path in deployed.volume.paths if added and not deployed.containers else ():
+    paths = deployed.volume.paths
+    if deployed.environment == PROCESS:
+        paths = omit_added_home(paths)
+        is_program = plan.specification.environment == PROCESS
+        has_home = is_program or is_in_volume(plan.specification, HOME_DIRECTORY)
+        if paths != deployed.volume.paths and not has_home:
+            text = "the files in the program's home directory stay in the volume, but no container sees them"
+            requests.append(GrantRequest(HIDE_PREFIX + HOME_DIRECTORY, text))
+    for path in paths if added and not deployed.containers else ():
         if path != VOLUMES and not is_in_volume(plan.specification, path):
             text = f"current data stays at {path}, and the program does not find it at {' or '.join(added)}"
             notes.append(f"The {text}.")

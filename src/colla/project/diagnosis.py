@@ -20,10 +20,11 @@ from typing import Final, NamedTuple
 from colla.api.services import NodePlacementInfo
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.failures import FailureCode
+from colla.model.home_directory import omit_added_home
 from colla.model.pod_health import QUOTE_TAG
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.runtimes import explain_runtime_search
-from colla.model.service import Specification
+from colla.model.service import HOME_DIRECTORY, Specification
 from colla.model.text import ELSEWHERE, flatten_output, format_size_argument
 from colla.project.egress_diagnosis import describe_blocked_connection, describe_missing_egress
 from colla.project.volumes import (
@@ -43,8 +44,8 @@ LINES_MAX: Final = 200
 NAME_PATTERN: Final = r"([\w@./+-]{1,100})"
 UNCERTAIN: Final = "This may not be the cause:"
 UNKNOWN_PATH_HINT: Final = (
-    "The error names no path. Deploy it with --volume . if it writes beside its code, or else name the "
-    "directory from its settings."
+    "The error names no path. Deploy it with --volume . if it writes beside its code, with --volume '~' if "
+    "it writes to its home directory, or else name the directory from its settings."
 )
 
 
@@ -190,6 +191,10 @@ READ_ONLY_PATH: Final = re.compile(
     rf"|Read-only file system @ \w{{1,30}} - {NAME_PATTERN}"
 )
 """What may be a path without quotes in an EROFS of a shell, Go, Java, PHP or Ruby."""
+REFUSED_IN_HOME: Final = re.compile(
+    r"(?i)^(?=.*/scratch/home\b)(?=.*(read-only file system|permission denied|ENOENT: [^']{0,40}mkdir))"
+)
+"""Landlock reports EACCES, and Node.js reports ENOENT for a recursive `mkdir`."""
 MAKES_DIRECTORY: Final = re.compile(r"mkdir|makedirs")
 PROVIDED_DIRECTORIES: Final = ("app", "home", *KERNEL_DIRECTORIES, *SANDBOX_DIRECTORIES)
 NO_OUTPUT: Final = FailureDiagnosis(
@@ -287,6 +292,9 @@ def _describe_refused_path(specification: Specification, line: str, previous: st
     """
     if specification.environment != "process":
         return ""
+    if REFUSED_IN_HOME.search(line) and not is_in_volume(specification, HOME_DIRECTORY):
+        hint = format_volume_hint("~")
+        return f"The program's home directory is read-only, because files there would be lost. {hint}"
     # A word without a slash may be the name of the error or of the program.
     unquoted = [found for found in READ_ONLY_PATH.findall(line) if "/" in "".join(found)]
     named = NAMED_PATH.findall(line) or unquoted
@@ -312,7 +320,7 @@ def _describe_refused_path(specification: Specification, line: str, previous: st
     hint = suggest_volume(specification, directory)
     if top == "app" and specification.volume and hint == format_volume_hint(directory):
         pattern = path if directory == "." else f"{APP_DIRECTORY}/{directory}"
-        paths = json.dumps([*specification.volume.paths, directory])
+        paths = json.dumps([*omit_added_home(specification.volume.paths), directory])
         exclude = json.dumps([*specification.volume.exclude, pattern])
         hint = (
             f"Deploy it with --volume {shlex.quote(directory)} to keep that data. For logs or a cache, which "

@@ -15,6 +15,7 @@ grant's name is what `colla deploy --grant` takes:
 | `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
 | `hide:PATH` | a version that no longer sees its data there (see `HiddenDataError`) |
 | `old-nodes` | settings for which so many nodes are too old that the service has no node or no spare |
+| `discard` | replacing a replica that has written data outside its volume |
 | `build` | running the project's code on the deploying machine |
 
 Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches
@@ -29,12 +30,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.api.services import OLD_NODES_GRANT, ServiceInfo
+from colla.api.services import DISCARD_GRANT, OLD_NODES_GRANT, ServiceInfo
 from colla.model.errors import CollaError, ErrorDetail
 
 BUILD: Final = "build"
 HIDE_PREFIX: Final = "hide:"
-CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes")
+CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes", "discards_data")
 """The codes of the errors that the user can overrule, by granting the names of their `details`."""
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
 """Returns the service of the given name, or None if there is none."""
@@ -88,7 +89,7 @@ class HiddenDataError(CollaError):
 
 def is_confirmation(name: str) -> bool:
     """Return whether a grant only accepts a risk, and so gives a catalog's app no privilege."""
-    return name.startswith(HIDE_PREFIX) or name == OLD_NODES_GRANT
+    return name.startswith(HIDE_PREFIX) or name in (OLD_NODES_GRANT, DISCARD_GRANT)
 
 
 def is_local(name: str) -> bool:

@@ -27,6 +27,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.service import (
     CONTAINER_ID_MAX,
+    HOME_DIRECTORY,
     IMPORTS_MAX,
     VOLUMES,
     ContainerSpec,
@@ -44,7 +45,7 @@ from colla.project.grants import GrantRequest, require_grants
 from colla.project.images import read_user_ids
 from colla.project.review import format_names
 from colla.project.staging import open_staging_directory
-from colla.project.volumes import APP_DIRECTORY, HOME_DIRECTORY, LocalData, is_in_volume, resolve_volume_path
+from colla.project.volumes import APP_DIRECTORY, LocalData, is_in_volume, resolve_volume_path
 
 PLACEHOLDER_NAMES: Final = (".gitignore", ".gitkeep", ".keep")
 OMISSIONS: Final = {

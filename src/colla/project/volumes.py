@@ -14,13 +14,11 @@ from pathlib import Path, PurePosixPath
 import msgspec
 
 from colla.model.errors import CollaError
-from colla.model.service import Specification, VolumeSpec
+from colla.model.service import HOME_DIRECTORY, Specification, VolumeSpec, is_covered
 from colla.project.sizes import parse_size
 
 APP_DIRECTORY = "/app"
 """The path at which a program that is deployed from a directory sees its own files."""
-HOME_DIRECTORY = "/home"
-"""The path that `~` expands to."""
 KERNEL_DIRECTORIES = ("proc", "sys", "dev")
 SANDBOX_DIRECTORIES = ("usr", "bin", "sbin", "lib", "lib64", "etc", "run", "tmp", "scratch")
 """The top-level directories that the sandbox provides. Like the kernel's, they cannot be volumes."""
@@ -195,7 +193,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         dict.fromkeys(resolve_volume_path(directory, environment) for directory in settings.directories)
     )
     fields = {
-        "paths": [path for path in named if not any(path.startswith(f"{other}/") for other in named)],
+        "paths": [path for path in named if sum(is_covered(path, other) for other in named) == 1],
         "consistency": settings.consistency or DEFAULT_VOLUME.consistency,
         "replicas": DEFAULT_VOLUME.replicas if settings.replicas is None else settings.replicas,
         "exclude": [posixpath.normpath(path) for path in settings.exclude],

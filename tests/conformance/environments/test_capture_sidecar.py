@@ -309,6 +309,53 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
     assert "deployed version: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason
 
 
+@for_each_isolation
+def test_home_is_replicated_without_its_caches(followed):
+    followed.protects_home = True
+    followed.start(paths=("/data", "/home"))
+    write = """
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        answer = [(cache / "pip/wheel").exists(), (Path.home() / ".notes").exists()]
+        home = Path.home()
+        for path in cache / "pip/wheel", home / ".notes", data / ".cache/own", home / "a/.npm/own":
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text("x")
+    """
+    assert followed.confirm(write) == [False, False]
+    followed.die()
+    followed.start(paths=("/data", "/home"))
+    assert followed.confirm(write) == [False, True]
+    assert sorted(followed.files) == ["data/.cache/own", "home/.notes", "home/a/.npm/own"]
+
+
+@for_each_method
+@pytest.mark.parametrize(("protects_home", "more"), [(True, ("/home/.cache/models",)), (False, ())])
+def test_cache_stays_in_the_volume_if_it_is_named_or_the_version_is_old(followed, protects_home, more):
+    followed.protects_home = protects_home
+    followed.start(paths=("/home", *more))
+    followed.confirm('os.makedirs(data / ".cache/models", exist_ok=True); (data / ".cache/models/a").touch()')
+    assert list(followed.files) == ["home/.cache/models/a"]
+
+
+@pytest.mark.parametrize("followed", ["bubblewrap", "untracked", "landlock"], indirect=True)
+@pytest.mark.parametrize("protects_home", [True, False])
+def test_home_outside_the_volume_is_read_only_apart_from_caches(followed, protects_home):
+    followed.protects_home = protects_home
+    followed.start()
+    written = followed.confirm("""
+        answer = []
+        os.listdir(Path.home())
+        temporary = os.environ["TMPDIR"] + "/a"
+        for name in ".notes", ".config/a", ".cache/a/b", ".npm/a", ".streamlit/id", temporary:
+            try:
+                (Path.home() / name).parent.mkdir(parents=True, exist_ok=True)
+                answer.append((Path.home() / name).write_text("x"))
+            except OSError:
+                answer.append(0)
+    """)
+    assert written == [int(not protects_home)] * 2 + [1] * 4
+
+
 @for_each_method
 def test_seed_data_is_deployed_only_once(followed):
     directories = ("/data", "/app/media")

@@ -34,6 +34,7 @@ def create_replica_manager(
         is_trusted=is_trusted,
         own_address=lambda service: ((), ()),
         find_base_url=lambda service: None,
+        find_service=lambda service: None,
         list_pinned=list,
         launch_stateful=lambda effect: manager.start(effect),
     )

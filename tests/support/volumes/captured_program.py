@@ -68,6 +68,7 @@ class CapturedProgram:
         self.directory = directory
         self.volume_root = directory / "volume"
         self.node = StoreNode(directory / "store") if driver._mount_method else InMemoryCaptureReceiver()
+        self.protects_home = False
         self._has_died = False
         self._runtime = RuntimeDirectory(directory / "run")
         self._runs = False
@@ -96,6 +97,7 @@ class CapturedProgram:
             artifact,
             command=("python3", "-S", "obedient.py"),
             listen="fds",
+            protects_home=self.protects_home,
             volume_dir=str(self.volume_root),
             volume_store=store,
             volume=VolumeSpec(**volume),

@@ -59,6 +59,8 @@ WRITE_ROUTES = {
     "POST services/{name}/scale",
     "POST services/{name}/rollback",
     "POST services/{name}/restart",
+    "GET services/{name}/unpersisted",
+    "GET unpersisted",
     "GET services/{name}/release",
     "POST services/{name}/release/cancel",
     "POST services/{name}/owner",

@@ -16,6 +16,7 @@ from support.environments import oci
 
 from colla.cli import deploy as deploy_command
 from colla.cli import grant_prompt
+from colla.model.home_directory import add_home
 from colla.model.own_login import carry_own_login
 from colla.model.service import Specification
 from colla.model.volume_layout import volume_name
@@ -55,6 +56,7 @@ class RedeployedApp:
                 Mock(), plan.build_request("", 0), wanted, Mock(specification=self.deployed)
             )
         self.deployed = replace(wanted, volume=replace(volume, imports=dict.fromkeys(volume.imports, 2**42)))
+        self.deployed = add_home(self.deployed)
         self.copied = [Path(source.path).name for source in plan.import_sources]
 
     def write(self, name: str, text: str = "first") -> None:
@@ -335,14 +337,14 @@ async def test_further_volume_flag_says_where_the_data_stays(app):
         ('command = "run"\nvolume = {paths = "/x", exclude = ["uploads"]}', "hide:uploads"),
         ('command = "run"\nvolume = {paths = "/x", exclude = ["/x/uploads"]}', "hide:/x/uploads"),
         ('command = "run"\nvolume = {paths = "/x", exclude = ["/*/uploads"]}', "hide:/*/uploads"),
-        ('environment = "static"', "hide:/x"),
+        ('environment = "static"', "hide:/x hide:/home"),
     ],
 )
 async def test_change_of_settings_that_hides_data_asks(app, settings, grant):
     app.write("colla.toml", 'command = "run"\nvolume.paths = "/x"')
     await app.deploy()
     app.write("colla.toml", settings)
-    await check_asks(app.deploy, grant)
+    await check_asks(app.deploy, *grant.split())
 
 
 async def test_excluding_a_directory_that_is_new_in_the_volume_does_not_ask(app):
@@ -366,3 +368,13 @@ async def test_command_hides_data_only_after_a_yes_on_a_terminal(app, monkeypatc
     with nullcontext() if is_confirmed else pytest.raises(HiddenDataError):
         await deploy_command._deploy_project(context, Mock(), project, None, {})
     assert bool(app.deployed.containers[0].mounts) != is_confirmed
+
+
+async def test_container_that_replaces_a_program_does_not_see_its_home(app: RedeployedApp) -> None:
+    app.write("Procfile", "web: ./serve")
+    await app.deploy("/state")
+    await app.deploy("/state", "/more")
+    assert "/home" not in app.remarks
+    (app.project / "Procfile").unlink()
+    app.write("Dockerfile", "FROM box")
+    await check_asks(partial(app.deploy, "/state", "/more"), "hide:/home")

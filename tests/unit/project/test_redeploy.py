@@ -358,7 +358,7 @@ def test_changes_leave_out_the_defaults_of_a_new_volume(shop: DeployedProject) -
     shop.deploy('[volume]\npaths = ["/data"]\nreplicas = 2')
     changes = list_changes(before, ServiceSettings.from_service(shop.service))
     described = {change.setting: change.values for change in changes if change.setting.startswith("volume")}
-    assert described == {"volume": "none -> /data", "volume.replicas": "none -> 2"}
+    assert described == {"volume": "none -> /data /home", "volume.replicas": "none -> 2"}
 
 
 def test_kept_php_command_still_gets_its_router(shop: DeployedProject) -> None:

@@ -72,6 +72,7 @@ from colla.model.authorship import mark_unsigned
 from colla.model.compatibility import too_new_error
 from colla.model.domains import check_domains
 from colla.model.errors import CollaError
+from colla.model.home_directory import has_managed_home
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
 from colla.model.own_login import OWN_LOGIN, check_may_say_ready, check_may_skip_setup
@@ -282,7 +283,8 @@ class CatalogEditor:
         if (wanted.replicas, origins.replicas) != (existing.replicas, existing.origins.replicas):
             items += self.scale(service, wanted.replicas, author, origins.replicas)
         remember = remember and existing.release.allows_rollback
-        if remember and (after, wanted.replicas) != (before, existing.replicas):
+        is_home_changed = has_managed_home(origins) != has_managed_home(existing.origins)
+        if remember and (is_home_changed or (after, wanted.replicas) != (before, existing.replicas)):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
             guarded_id = (release_id or 0) if is_guarded else 0

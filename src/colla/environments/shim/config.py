@@ -68,7 +68,7 @@ class DiskLimitConfig(TypedDict, total=False):
     """The descriptor of `ReplicaPaths.scratch_excess`."""
     disk_free_bytes_min: int
     kept_home: str
-    """The program's home directory, if it is part of the volume and therefore not measured."""
+    """The program's home directory, if it is read-only or part of the volume, and so is not measured."""
 
 
 class ShimConfig(DiskLimitConfig):

@@ -1367,7 +1367,7 @@ class DiskLimitMonitor:
     ) -> None:
         self.depth_max = depth_max or DEPTH_MAX
         self.volume_home = config.get("kept_home")
-        """The volume's home directory, which is mounted inside the scratch directory but not counted."""
+        """The home directory if it is mounted inside the scratch directory. It is not counted then."""
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)

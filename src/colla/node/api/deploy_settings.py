@@ -11,9 +11,18 @@ from colla.core.services.discovery import ExplainService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
+from colla.model.home_directory import add_home, has_managed_home, omit_added_home, with_managed_home
 from colla.model.ids import MemberId, NodeId
 from colla.model.own_login import OWN_LOGIN, carry_own_login, require_setup
-from colla.model.service import MINE, AllowedNodes, OwnLogin, Service, SettingOrigins, SignedSpecification
+from colla.model.service import (
+    HOME_DIRECTORY,
+    MINE,
+    AllowedNodes,
+    OwnLogin,
+    Service,
+    SettingOrigins,
+    SignedSpecification,
+)
 from colla.model.service_settings import (
     AUDIENCE,
     FILES,
@@ -76,8 +85,7 @@ def merge_request(
     origins = current.origins
     requested = replace(requested, **{name: getattr(have, name) for name in _NOT_REQUESTED})
     kept = list_kept(have, origins, requested, asked, unset)
-    given_paths = body.specification.volume.paths if body.specification.volume else ()
-    if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:
+    if _keeps_earlier_paths(body, requested) and VOLUME_PATHS not in kept:
         kept.append(VOLUME_PATHS)
     if requested.volume and requested.volume.consistency_source == "owner":
         is_unspecified = VOLUME_CONSISTENCY not in kept and "consistency" in body.volume_unspecified
@@ -120,10 +128,28 @@ def merge_request(
             or (origins.app if requested.object == have.object and asked.source != FILES else None),
         ),
     )
+    merged = _manage_home(merged, origins, body)
     if asked.source == FILES:
         own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
         kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
     return merged, [path for path in kept if path != OWN_LOGIN]  # No deploy can unset that.
+
+
+def _list_given_paths(body: DeployRequest) -> tuple[str, ...]:
+    return body.specification.volume.paths if body.specification.volume else ()
+
+
+def _keeps_earlier_paths(body: DeployRequest, requested: SignedSpecification) -> bool:
+    named_paths = omit_added_home(requested.volume.paths) if requested.volume else ()
+    return not set(named_paths) <= set(_list_given_paths(body))
+
+
+def _manage_home(settings: ServiceSettings, before: SettingOrigins, body: DeployRequest) -> ServiceSettings:
+    """Apply `model.home_directory`. A container keeps an earlier program's mark until it asks for `/home`."""
+    is_inherited = has_managed_home(before) and HOME_DIRECTORY not in _list_given_paths(body)
+    is_managed = settings.specification.environment == "process" or is_inherited
+    origins = with_managed_home(settings.origins, is_managed)
+    return replace(settings, specification=add_home(settings.specification), origins=origins)
 
 
 def _merge_own_login(body: DeployRequest, current: ServiceSettings | None) -> OwnLogin:

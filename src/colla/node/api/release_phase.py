@@ -9,6 +9,7 @@ from colla.api.services import DeployRequest
 from colla.core.services.catalog import is_update
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.model.errors import CollaError
+from colla.model.home_directory import has_managed_home
 from colla.model.release_phase import ReleaseAction
 from colla.model.service import Service
 from colla.model.service_settings import ServiceSettings
@@ -39,7 +40,8 @@ def plan_release_phase(
         )
     if existing is not None:
         has_failed = existing.release.is_unresolved and existing.release.state == "failed"
-        if not has_failed and not is_update(existing.specification, specification):
+        is_home_changed = has_managed_home(existing.origins) != has_managed_home(settings.origins)
+        if not (has_failed or is_home_changed or is_update(existing.specification, specification)):
             return "keep"
         _refuse_while_running(call, existing)
     is_guarded = specification.release_command or (body.guarded and specification.volume)

@@ -25,6 +25,7 @@ from colla.model import finding_kinds as kinds
 from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
+from colla.model.home_directory import has_managed_home, with_managed_home
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.own_login import require_setup, warn_about_setup
 from colla.model.service import SecretText, Service, SignedSpecification
@@ -36,6 +37,7 @@ from colla.node.api.key_values import make_undecryptable_error, warn_about_added
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.snapshots import find_restorable_service, find_row, find_storing_nodes, resolve_holder
 from colla.node.api.unfinished_restores import discard_unfinished, is_name_free
+from colla.node.api.unpersisted import list_unpersisted_data
 from colla.node.api.unrunnable import (
     describe_current_program,
     describe_unrunnable,
@@ -96,7 +98,13 @@ class PreparedRestore:
 @routes.post("snapshots/{id}/restore-plan", *_ERRORS, dashboard="write")
 async def _plan_restore(call: ApiCall[SnapshotRestoreRequest]) -> RestorePlan:
     """Say what the restore of a snapshot would change, and which node would supply it."""
-    return _make_plan(call, await _prepare(call))
+    prepared = await _prepare(call)
+    plan = _make_plan(call, prepared)
+    if prepared.service is None or plan.action != "in_place":
+        return plan
+    found = await list_unpersisted_data(call, prepared.service)
+    lost = (warn_about_service(plan.service, kinds.UNPERSISTED_WRITE, data.warning) for data in found[:1])
+    return replace(plan, findings=(*plan.findings, *lost))
 
 
 @routes.post("snapshots/{id}/restore", *_ERRORS, dashboard="write")
@@ -255,6 +263,7 @@ def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> Se
         after = replace(after, replicas=definition.replicas)
     if replace(after, specification=replace(after.specification, signatures=current.signatures)) == before:
         return None
+    after = replace(after, origins=with_managed_home(after.origins, has_managed_home(definition.origins)))
     if definition.specification.setup_marker != current.setup_marker:
         # That program starts on the current data, which has the marker, but may have no accounts for it.
         closed = replace(after.specification, own_login=require_setup(current.own_login))
@@ -384,7 +393,9 @@ async def _clone(
             authors.append(author)
     specification = replace(specification, name=name, authors=tuple(authors))
     source = prepared.row.short_id
-    clone = (await create_clone(call, specification, source, secrets, tree, prepared.size_bytes)).service
+    origins = (settings or service).origins
+    written = await create_clone(call, specification, origins, source, secrets, tree, prepared.size_bytes)
+    clone = written.service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
     await call.submit(SetActive(clone, not prepared.stop_cause, ends_restore=True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings), key_count)

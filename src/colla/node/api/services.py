@@ -36,6 +36,7 @@ from colla.api.services import (
     ServiceExecRequest,
     ServiceInfo,
     ServiceLogLine,
+    UnpersistedData,
     WhyQuery,
     WhyResponse,
 )
@@ -129,6 +130,7 @@ from colla.node.api.routes import (
     parse_object_id,
 )
 from colla.node.api.succession import warn_about_owner
+from colla.node.api.unpersisted import check_nothing_discarded, list_unpersisted_data, replaces_replicas
 from colla.node.api.volume_size import warn_about_size
 from colla.node.api.volumes import list_undismissed_losses, snapshot_before_change
 from colla.node.domains.proposals import propose_base_url
@@ -675,6 +677,14 @@ async def _get_stats(call: ApiCall[None]) -> tuple[ReplicaStatsInfo, ...]:
     return await call.node.replica_rpc.fetch_stats(service.id)
 
 
+@routes.get("services/{name}/unpersisted", "not_found", dashboard="write")
+async def _list_unpersisted(call: ApiCall[None]) -> tuple[UnpersistedData, ...]:
+    """List the data that the replicas of a service are known to have written outside its volume."""
+    service = call.resolve_service()
+    await _refresh_locations(call, service)
+    return await list_unpersisted_data(call, service)
+
+
 @routes.post(
     "services",
     "bad_replicas",
@@ -688,6 +698,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[ReplicaStatsInfo, ...]:
     "domain_taken",
     "service_removed",
     "old_nodes",
+    "discards_data",
     "not_supported",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
@@ -838,6 +849,16 @@ def _check_generated_secrets(body: DeployRequest, existing: Service) -> None:
             raise CollaError("busy", text, "Check it with `colla ls`, and repeat the command to update it.")
 
 
+def _refuse_removed(existing: Service) -> None:
+    name = existing.name
+    if existing.trashed_ms:
+        hint = (
+            f"Restore it first with `colla restore {name}`, or delete it permanently with `colla rm "
+            f"{name} --purge`."
+        )
+        raise CollaError("service_removed", f"{name} was removed, but still has its volume.", hint)
+
+
 async def _update_service(
     call: ApiContext,
     body: DeployRequest,
@@ -849,14 +870,8 @@ async def _update_service(
 ) -> ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
     core = call.core
-    name = existing.name
     kept = tuple(map(format_setting, kept_paths))
-    if existing.trashed_ms:
-        hint = (
-            f"Restore it first with `colla restore {name}`, or delete it permanently with `colla rm "
-            f"{name} --purge`."
-        )
-        raise CollaError("service_removed", f"{name} was removed, but still has its volume.", hint)
+    _refuse_removed(existing)
     core.catalog.require_changeable(existing.id, core.context.require_member())
     if existing.restore_source:
         check_complete(existing)
@@ -867,6 +882,10 @@ async def _update_service(
     unset = [secret.name for secret in existing.secrets if SECRET_PREFIX + secret.name in body.unset]
     values = {key: value for key, value in secrets.items() if stored.get(key) != value or key in unset}
     removed = tuple(key for key in unset if key not in values)
+    is_replaced = release != "keep" or replaces_replicas(existing, settings.specification, settings.replicas)
+    if (is_replaced or values or removed) and not body.discards_data:
+        await _refresh_locations(call, existing)
+        await check_nothing_discarded(call, existing)
     has_changes = settings != ServiceSettings.from_service(existing)
     after_failure = has_changes and await is_update_unstarted(call, existing)
     is_new_version = settings.specification != existing.specification

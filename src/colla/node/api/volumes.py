@@ -41,12 +41,14 @@ from colla.core.volumes.requests import DescribeVolume, ForceFailover, StartFrom
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
+from colla.model.home_directory import has_managed_home, with_managed_home
 from colla.model.ids import NodeId
 from colla.model.own_login import needs_setup_marker, require_setup, warn_about_setup
 from colla.model.service import (
     Author,
     SecretText,
     Service,
+    SettingOrigins,
     SignedSpecification,
     Specification,
     VolumeSpec,
@@ -668,7 +670,9 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
         call.core.services.keyring.require_variables(service.id, service.specification), name=name
     )
     tree = call.node.snapshot_service.read(node, service.id)
-    written = await create_clone(call, specification, source, secrets, tree, status.size_bytes)
+    written = await create_clone(
+        call, specification, service.origins, source, secrets, tree, status.size_bytes
+    )
     with open_spool(call.node) as key_file:
         keys = await save_current_key_values(key_file, call.core, call.node.files, service.id)
         findings = await write_key_values(call, written.service, name, key_file, keys)
@@ -690,6 +694,7 @@ def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
 async def create_clone(
     call: ApiCall[Any],
     specification: SignedSpecification,
+    origins: SettingOrigins,
     source: str,
     secrets: Mapping[str, str],
     tree: TreeStream,
@@ -708,7 +713,10 @@ async def create_clone(
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
         specification = replace(specification, volume=replace(single, names=volume.names))
     await discard_unfinished(call, specification.name)
-    written: ServiceWritten = await call.submit(CreateService(specification, 1, False, restore_source=source))
+    origins = with_managed_home(SettingOrigins(), has_managed_home(origins))
+    written: ServiceWritten = await call.submit(
+        CreateService(specification, 1, False, origins, restore_source=source)
+    )
     clone = Service(written.service, specification, False, 1)
     try:
         await _set_secrets(call, clone, secrets, specification.authors)

@@ -80,7 +80,7 @@ class AppUpgradeRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         definition: The `AppUpgrade.definition` that the user was shown.
-        grants: The requests of a `hides_data` or `old_nodes` error that the user has confirmed.
+        grants: The requests of one of `CONFIRMABLE_ERRORS` that the user has confirmed.
     """
 
     definition: str

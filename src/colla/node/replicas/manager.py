@@ -59,10 +59,11 @@ from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
+from colla.model.home_directory import has_managed_home, hide_home_from_container
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
 from colla.model.kubernetes import KUBERNETES, choose_environment
 from colla.model.pod_health import read_quotes
-from colla.model.service import SignedSpecification, Specification
+from colla.model.service import Service, SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.model.text import escape_controls
 from colla.node.objects import ObjectStore
@@ -268,6 +269,7 @@ class ReplicaManager:
         is_trusted: Callable[[ServiceId], bool],
         own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]],
         find_base_url: Callable[[ServiceId], str | None],
+        find_service: Callable[[ServiceId], Service | None],
         list_pinned: Callable[[], list[str]],
         launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]],
     ) -> None:
@@ -322,6 +324,7 @@ class ReplicaManager:
         self.drainer = RequestDrainer()
         self._own_address = own_address
         self._find_base_url = find_base_url
+        self._find_service = find_service
         self._hidden: dict[ReplicaId, None] = {}
         self._launch_stateful = launch_stateful
 
@@ -461,6 +464,14 @@ class ReplicaManager:
             self._launches.pop(effect.replica, None)
             ended.set()
 
+    def _prepare_program(self, effect: LaunchReplica, base_url: str | None) -> tuple[Specification, bool]:
+        """Return the specification to run, and `ReplicaSpec.protects_home`."""
+        program = apply_base_url(effect.specification.unsigned, base_url)
+        service = self._find_service(effect.service)
+        if service is None or not has_managed_home(service.origins):
+            return program, False
+        return hide_home_from_container(program), True
+
     async def _abort_launch(self, replica: ReplicaId) -> None:
         if replica in self._launches:
             deadline, ended = self._launches[replica]
@@ -507,7 +518,7 @@ class ReplicaManager:
             own_hosts, own_ports = self._own_address(effect.service)
             allowance = self._get_allowance(effect.service, specification.owner)
             base_url = self._find_base_url(effect.service)
-            program = apply_base_url(specification.unsigned, base_url)
+            program, protects_home = self._prepare_program(effect, base_url)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
                 specification=attempts.apply(_with_memory_limit(program, kind, allowance)),
@@ -526,6 +537,7 @@ class ReplicaManager:
                 own_hosts=own_hosts,
                 own_ports=own_ports,
                 required_containers=effect.required_containers,
+                protects_home=protects_home,
             )
             started = await client.start(spec)
         except CollaError as error:

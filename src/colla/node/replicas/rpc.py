@@ -559,8 +559,12 @@ class ReplicaRpc:
         return await self._start_job(request.service, request.job, request.scheduled_s)
 
     async def _read_stats(self, caller: NodeId, request: ReplicaRequest) -> list[ReplicaStatsInfo]:
+        return await self.read_local_stats(request.service)
+
+    async def read_local_stats(self, service: ServiceId) -> list[ReplicaStatsInfo]:
+        """Return the resource usage of the service's replicas on this node."""
         found = []
-        for replica, client in self._list_capable(request.service, "stats"):
+        for replica, client in self._list_capable(service, "stats"):
             used = await client.stats(replica)
             figures = (used.cpu_seconds, used.memory_bytes, used.processes, used.unpersisted_files)
             found.append(ReplicaStatsInfo(self._get_own_name(), replica.hex(), *figures))

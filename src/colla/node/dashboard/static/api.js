@@ -50,12 +50,28 @@ async function send(method, path, body, signal) {
   throw new ApiError(code || 'failed', message || texts.unexpectedResponse(response.status), hint, details)
 }
 
+// The changes to a service that can stop its replicas.
+const STOPS_REPLICAS =
+  /^(services\/[^/?]+)(\?|$|\/(deactivate|restart|scale|rollback|move|name|runs-on|env|secrets)(\/|$))/
+
+/** Ask first if a request would lose data that a service has written outside its volume. */
+async function confirmDiscarding(method, path, body) {
+  const service = method !== 'GET' && STOPS_REPLICAS.exec(path)?.[1]
+  const emptiesNode = path === 'contribute' && (body?.contribution?.paused || body?.contribution?.draining)
+  if (!service && !emptiesNode) return
+  const [found] = await request('GET', service ? `${service}/unpersisted` : 'unpersisted')
+  if (found && !confirm(texts.confirmDiscard(found.warning))) {
+    throw new ApiError('not_confirmed', texts.notConfirmed)
+  }
+}
+
 /**
  * Send one request and return the parsed response (an array if the response is NDJSON).
  * A `Blob` body is sent as it is, and any other body as JSON.
  * Throws `ApiError`, with the code `unreachable` if the node does not respond at all.
  */
 export async function request(method, path, body) {
+  await confirmDiscarding(method, path, body)
   const response = await send(method, path, body)
   const text = await overNetwork(response.text())
   if (!(response.headers.get('Content-Type') || '').includes('ndjson')) return parseResponse(response, text)

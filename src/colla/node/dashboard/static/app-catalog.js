@@ -110,7 +110,11 @@ const InternetField = () => html`
 
 export const InstallOptions = () => html`<${MemoryField} /><${InternetField} />`
 
-const CONFIRMATIONS = { hides_data: texts.deploy.hideData, old_nodes: texts.deploy.excludeOldNodes }
+const CONFIRMATIONS = {
+  hides_data: texts.deploy.hideData,
+  old_nodes: texts.deploy.excludeOldNodes,
+  discards_data: texts.deploy.discardData,
+}
 
 /** If a deploy was refused for a risk that one can accept, a button that calls `confirm(grants, form)`. */
 export const AcceptRiskButton = ({ error, confirm }) => CONFIRMATIONS[error?.code] && html`

@@ -95,6 +95,8 @@ export const texts = {
   thisNode: 'this computer',
   cores: cpus => count(cpus, 'core'),
   notFound: 'Page not found.',
+  confirmDiscard: warning => `${warning}\n\nDiscard those files?`,
+  notConfirmed: 'Nothing was changed.',
   unreachable: 'colla is not responding. Check that it is running with “colla status”.',
   unexpectedResponse: status => `The response was unexpected (HTTP ${status}). Reload the page.`,
   nodeStopped: {
@@ -435,6 +437,7 @@ export const texts = {
     files: (files, size) => `${count(files, 'file')}, ${size}`,
     noEmptyDirectories: 'Browsers leave out empty directories here. To include them, drop the directory.',
     hideData: 'Continue without this data',
+    discardData: 'Discard those files',
     excludeOldNodes: 'Continue without these computers',
     grant: (name, description) => `Grant ${name}: ${description}`,
     name: 'Service name',

@@ -36,6 +36,8 @@ from colla.capture.protocol import (
 from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
+from colla.model.home_directory import omit_added_home
+from colla.model.service import HOME_CACHES, HOME_DIRECTORY
 from colla.model.volume_layout import VolumeLayout
 from colla.node.objects.key_values import KeyValueSummary, check_key_values
 from colla.node.storage.durable_files import translate_disk_errors
@@ -67,6 +69,8 @@ PLAIN_EXPORT_VERSION: Final = 2
 VERSION_COMMENT: Final = "colla export format "
 """The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
 OLD_EXPORT_HINT: Final = "Unpack it with tar, and copy its files in with `colla volume import`."
+EMPTY_HOME: Final = list_volume_roots([HOME_DIRECTORY, *(f"~/{name}" for name in HOME_CACHES)])
+"""The directories that every export of a program has. A volume without a home directory does without them."""
 SECRETS_FILE: Final = b"colla-secrets.json"
 """A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
@@ -332,8 +336,9 @@ class VolumeArchive:
         """
         self._layout = layout
         mounted = layout.directories if layout else {}
-        self._program_roots = [normalize_path(path) for path in mounted or directories]
-        self._stored_roots = list_volume_roots(list(mounted.values()) or directories)
+        named = omit_added_home(directories)  # A tar of somebody's /home must not pass for the volume.
+        self._program_roots = [normalize_path(path) for path in mounted or named]
+        self._stored_roots = list_volume_roots(list(mounted.values()) or named)
         self._listing = TarListing(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
         self.key_file: IO[bytes] | None = None
@@ -396,7 +401,10 @@ class VolumeArchive:
 
     def _add(self, member: tarfile.TarInfo) -> None:
         path = normalize_path(member.name)
-        if self._layout and not is_in_volume(path, member.isdir(), self._listing.roots):
+        is_outside = not is_in_volume(path, member.isdir(), self._listing.roots)
+        if is_outside and member.isdir() and path in EMPTY_HOME and path not in self._program_roots:
+            return
+        if self._layout and is_outside:
             stored = self._layout.to_stored_path(path.decode(*PATH_ENCODING))
             if stored is None and member.isdir() and is_in_volume(path, True, self._program_roots):
                 return  # It only leads to a mount.

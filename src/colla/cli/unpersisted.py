@@ -1,0 +1,40 @@
+"""Asks before a command stops a replica that has data outside its volume."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from colla.api.services import UnpersistedData
+from colla.cli.context import CommandContext
+from colla.client.client import Client
+from colla.model.errors import CollaError
+
+NODE_CHECK_TIMEOUT_S: Final = 2.0
+
+
+async def warn_about_discarding(context: CommandContext, client: Client, name: str) -> None:
+    """Say what the replicas of a service would lose, for a command that asks a question anyway."""
+    context.out.warn(*dict.fromkeys(data.warning for data in await client.list_unpersisted(name)))
+
+
+async def confirm_discarding(context: CommandContext, client: Client, name: str, yes: bool) -> None:
+    """Ask if the replicas of a service have such data. Raises `CollaError` (`not_confirmed`)."""
+    _confirm(context, await client.list_unpersisted(name), yes)
+
+
+async def confirm_discarding_here(context: CommandContext, yes: bool) -> None:
+    """Like `confirm_discarding`, for all replicas on this node. A node that fails can still be stopped."""
+    found: Sequence[UnpersistedData] = ()
+    with suppress(CollaError, TimeoutError):
+        async with asyncio.timeout(NODE_CHECK_TIMEOUT_S), context.open_client() as client:
+            found = await client.list_local_unpersisted()
+    _confirm(context, found, yes)
+
+
+def _confirm(context: CommandContext, found: Sequence[UnpersistedData], yes: bool) -> None:
+    if found:
+        context.out.warn(*dict.fromkeys(data.warning for data in found))
+        context.confirm("Discard those files?", yes)
