@@ -77,7 +77,7 @@ def review_project(
     skipped = [path for path in skipped if not any(map((deployed.resolve() / path).is_relative_to, data))]
     notes = [f"Not uploaded: {format_names(skipped)}."] if skipped else []
     warnings = list[str]()
-    report = htaccess.HtaccessReport(frozenset(), {})
+    report = htaccess.HtaccessReport(frozenset(), {}, {})
     root = _find_document_root(deployed, specification)
     line = " ".join(specification.command).removeprefix("/bin/sh -c")
     uses_ini = specification.env.get("PHPRC") == INI_NAME and " -c " not in line
@@ -89,6 +89,7 @@ def review_project(
     if root is not None and rule_files:
         report = _scan_rules(root)
         warnings += _describe_denied_home_page(root, deployed, report, specification)
+        warnings += _describe_closed_rules(report)
         warnings += _describe_ignored_directives(report)
         if shown := [name or "the whole site" for name in sorted(report.denied) if "/." not in f"/{name}"]:
             notes.append(f"Not served, because .htaccess denies access: {format_names(shown)}.")
@@ -184,12 +185,22 @@ def _describe_denied_home_page(
     )
 
 
+def _describe_closed_rules(report: htaccess.HtaccessReport) -> Iterator[str]:
+    if report.closed:
+        rules = dict.fromkeys(rule for rules in report.closed.values() for rule in rules)
+        yield (
+            f"colla cannot apply these rules of {format_names(report.closed)}, so it denies access to "
+            f"everybody where they apply: {format_names(rules)}. To let some people in, remove the rules, "
+            "and deploy those files as a service that is not public."
+        )
+
+
 def _describe_ignored_directives(report: htaccess.HtaccessReport) -> Iterator[str]:
     if report.ignored:
         directives = dict.fromkeys(name for names in report.ignored.values() for name in names)
         # Access rules matter most, so they are never among the names that are cut off.
         ordered = sorted(directives, key=lambda name: not name.lower().startswith(("require", "deny")))
         yield (
-            f"colla applies only the deny-all rules of {format_names(report.ignored)}. These directives "
+            f"colla applies only the access rules of {format_names(report.ignored)}. These directives "
             f"neither protect nor change anything: {format_names(ordered)}."
         )

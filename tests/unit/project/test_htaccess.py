@@ -1,4 +1,4 @@
-"""Static sites and PHP apps honor the same deny-all rules of `.htaccess` files, and no URL bypasses them."""
+"""Static sites and PHP apps honor the same access rules of `.htaccess` files, and no URL bypasses them."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ BOTH_VERSIONS = """<IfModule mod_authz_core.c>
   Order allow,deny
   Deny from all
 </IfModule>"""
+PASSWORD = 'AuthType Basic\nAuthName "Family"\nAuthUserFile /home/anna/.htpasswd'
 NAMES = ("a.txt", "b.log", "sub/a.txt", "sub/b.log")
 LOGS = ("b.log", "sub/b.log")
 CASES = [
@@ -45,7 +46,42 @@ CASES = [
     ("# Require all denied\nRequire all granted\nDeny from 10.0.0.1", ()),
     ("Order allow,deny\n<IfModule x>\nAllow from all\n</IfModule>", ()),
     ("<LimitExcept GET POST>\nRequire all denied\n</LimitExcept>", ()),
-    ("<If \"%{HTTP_HOST} == 'x'\">\nRequire all denied\n</If>", ()),
+    ("<If \"%{HTTP_HOST} == 'x'\">\nRequire all denied\n</If>", NAMES),
+    (f"{PASSWORD}\nRequire valid-user", NAMES),
+    (f"{PASSWORD}\nRequier valid-user", NAMES),
+    (f"{PASSWORD}\n<Files b.log>\nRequire user anna\n</Files>", LOGS),
+    *((f"Require {who}", NAMES) for who in ("ip 10.1", "local", "group a", "all", "all deny", "method PUT")),
+    *((rule, NAMES) for rule in ("Require", "Deny all", "Deny from 0.0.0.0/0", "Deny from env=!friend")),
+    ("Order mutual-failure\nAllow from 10.0.0.1", NAMES),
+    ("Order allow,deny\n<IfDefine DEV>\nAllow from all\n</IfDefine>", NAMES),
+    ("SSLVerifyClient require", NAMES),
+    ("<Directory /var/www>\nRequire valid-user\n</Directory>", NAMES),
+    ("<RequireNone>\nRequire all granted\n</RequireNone>", NAMES),
+    ("<Files x> Require all denied </Files>", NAMES),
+    ("<Files x>\nRequire all granted\n<Files>\nRequire valid-user", NAMES),
+    ("<Files x y>\nRequire all denied\n</Files>", NAMES),
+    ("<Limit POST\nRequire valid-user\n</Limit>", NAMES),
+    ("# see C:\\www\\\nRequire valid-user", NAMES),
+    ("\xa0\xa0Require\xa0valid-user\u200b", NAMES),
+    ("Require valid-user\r\n".encode("utf-16"), NAMES),
+    ("Require valid-user\r\n".encode("utf-16-be"), NAMES),
+    ("<Files Bücher>\nRequire valid-user\n</Files>".encode("cp1252"), NAMES),
+    ("<Files b.log>\r\nRequire valid-user\r\n</Files>".encode("utf-16"), LOGS),
+    ("\xa0<Files \u201cb.log\u201d> # logs\nRequire valid-user\n</Files>", LOGS),
+    ('<FilesMatch "\\\\.log$">\nRequire valid-user\n</FilesMatch>', LOGS),
+    ("<Files sub/[^a].log>\nRequire valid-user\n</Files>", LOGS),
+    ("RewriteEngine On\nRewriteRule ^sub/ - [F,L]", ("sub/a.txt", "sub/b.log")),
+    ('RewriteRule "\\.LOG$" "-" [NC,R=404,L]', LOGS),
+    ("RewriteRule !\\.txt$ - [forbidden]", LOGS),
+    ("RewriteCond %{REMOTE_ADDR} !^10\\.\nRewriteRule ^ - [F]", NAMES),
+    ("RedirectMatch 404 /d\\d+/.*\\.log$", LOGS),
+    ("Redirect 403 /", NAMES),
+    ("Redirect gone /d\nRedirect 301 / /new\nRewriteRule ^[f]$ /index.php [L]", ()),
+    ("RewriteCond %{HTTP_USER_AGENT} bot [OR]\nRewriteCond %{HTTP_REFERER} !me\nRewriteRule .* - [F]", ()),
+    ("<RequireAll>\nRequire all granted\nRequire not ip 10.0.0.1\n</RequireAll>", ()),
+    ("<RequireNone>\nRequire ip 10.0.0.1\n</RequireNone>\nRequire method GET POST", ()),
+    ("<IfModule x>\nHeader set A b\nAuthType None", ()),
+    ("<Files Bücher>\nRequire valid-user\n</Files>\nOrder deny,allow", ()),
 ]
 
 
@@ -54,7 +90,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("site")
     for number, (rules, _) in enumerate(CASES):
         (root / f"d{number}/sub").mkdir(parents=True)
-        (root / f"d{number}/.htaccess").write_bytes(rules.encode())
+        (root / f"d{number}/.htaccess").write_bytes(rules if isinstance(rules, bytes) else rules.encode())
         for name in NAMES:
             (root / f"d{number}" / name).write_text("content")
     (root / "alias.txt").symlink_to("d0/sub/a.txt")
@@ -87,6 +123,17 @@ def test_content_of_denied_files_is_not_uploaded_with_a_static_site(site: Path) 
     assert (site / "d0/a.txt").read_text() == "content"
 
 
+@pytest.mark.parametrize("page", ["index.html", "index.php"])
+def test_deploy_names_the_rules_that_deny_everybody(tmp_path: Path, page: str) -> None:
+    for name, text in {page: "", "family/.htaccess": f"{PASSWORD}\nRequire valid-user"}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    with stage_plan(plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
+        (warning,) = (text for text in ready.warnings if "Require valid-user" in text)
+        assert "family/.htaccess, so it denies access to everybody" in warning
+        assert "Not served, because .htaccess denies access: family." in ready.notes
+
+
 def test_a_pattern_that_never_finishes_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / ".htaccess").write_text('<FilesMatch "^(a+)+$">\nDeny from all\n</FilesMatch>')
     (tmp_path / ("a" * 200 + "b")).touch()
@@ -114,10 +161,10 @@ def php(site: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Path, int]
                 server.kill()
 
 
-def get_status(port: int, path: str) -> int:
+def get_status(port: int, path: str, method: str = "GET") -> int:
     connection = http.client.HTTPConnection("127.0.0.1", port)
     try:
-        connection.request("GET", path)
+        connection.request(method, path)
         return connection.getresponse().status
     finally:
         connection.close()
@@ -147,3 +194,18 @@ def test_php_app_honors_a_rule_that_it_writes_later(php: tuple[Path, int]) -> No
     assert get_status(php[1], "/uploads/a.txt") == 200
     (uploads / ".htaccess").write_text("deny from all")
     assert get_status(php[1], "/uploads/a.txt") == 403
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "<LimitExcept GET>\nRequire valid-user\n</LimitExcept>",
+        "<Limit POST PUT>\nDeny from all\n</Limit>",
+        "Require method GET",
+    ],
+)
+def test_php_app_denies_only_the_protected_methods(php: tuple[Path, int], rules: str) -> None:
+    (directory := php[0] / "edit").mkdir(exist_ok=True)
+    (directory / "index.php").write_text("<?php echo 'saved';")
+    (directory / ".htaccess").write_text(rules)
+    assert [get_status(php[1], "/edit/", method) for method in ("GET", "HEAD", "POST")] == [200, 200, 403]
