@@ -19,6 +19,7 @@ from pathlib import Path
 
 from bundle import BUILDERS, write_bundle
 from bundle_parts import PROJECT, ROOT, BuildUnavailableError, run
+from lock_caddy import find_pin_problem
 from release_sbom import build_sbom
 
 import colla
@@ -86,7 +87,7 @@ def find_problem(key: Path | None, tag: str | None) -> str:
     if tag and run("git", "-C", ROOT, "status", "--porcelain"):
         return "the checkout has uncommitted changes"
     missing = [f"{name} ({where})" for name, where in TOOLS.items() if not shutil.which(name)]
-    return f"it needs {' and '.join(missing)}" if missing else ""
+    return f"it needs {' and '.join(missing)}" if missing else find_pin_problem()
 
 
 def build_files(directory: Path, version: str) -> None:

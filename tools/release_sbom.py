@@ -45,9 +45,9 @@ def list_components() -> Iterator[Component]:
     for name, version in re.findall(r"^(\S+)==(\S+)", wheels, re.MULTILINE):
         yield describe_component(PackageURL("pypi", None, name, version))
     pythons = [package for platform in BUNDLE_PLATFORMS for package in list_conda_packages(platform)]
-    # No release contains Caddy, but gateways fetch and run this one.
-    caddy = f"linux-64/{caddy_download.PACKAGE_NAME}.conda#{caddy_download.PACKAGE_SHA256}"
-    for package in (*pythons, caddy):
+    # No release contains Caddy, but gateways fetch and run these.
+    caddies = [f"{pin.subdir}/{pin.name}.conda#{pin.package_sha256}" for pin in caddy_download.PINS.values()]
+    for package in (*pythons, *caddies):
         subdir, file, sha256 = re.split("[/#]", package)
         name, version, build = file.removesuffix(".conda").rsplit("-", 2)
         qualifiers = {"build": build, "channel": "conda-forge", "subdir": subdir}

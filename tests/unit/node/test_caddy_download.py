@@ -3,36 +3,20 @@
 from __future__ import annotations
 
 import hashlib
-import io
-import tarfile
-import zipfile
 from collections.abc import AsyncIterator
-from compression import zstd
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from support.node.caddy_packages import build_package
 
 from colla.model.errors import CollaError
 from colla.node.domains import caddy_download
 from colla.node.domains.caddy import check_caddy
 from colla.node.domains.caddy_download import PACKAGE_NAME, can_fetch_caddy, fetch_caddy
 
-
-def build_package(program: bytes) -> bytes:
-    inner = io.BytesIO()
-    with tarfile.open(fileobj=inner, mode="w") as archive:
-        member = tarfile.TarInfo("bin/caddy")
-        member.size = len(program)
-        archive.addfile(member, io.BytesIO(program))
-    outer = io.BytesIO()
-    with zipfile.ZipFile(outer, "w") as package:
-        package.writestr(f"pkg-{PACKAGE_NAME}.tar.zst", zstd.compress(inner.getvalue()))
-    return outer.getvalue()
-
-
-GENUINE = build_package(b"genuine")
+GENUINE = build_package(PACKAGE_NAME, b"genuine")
 
 
 @pytest.fixture
@@ -63,7 +47,11 @@ async def test_it_is_downloaded_once_and_again_if_it_changes(responses: list[byt
 
 @pytest.mark.parametrize(
     ("bodies", "reason"),
-    [([build_package(b"backdoor")], "pinned checksum"), ([GENUINE[:-1]], "pinned checksum"), ([], "404")],
+    [
+        ([build_package(PACKAGE_NAME, b"backdoor")], "pinned checksum"),
+        ([GENUINE[:-1]], "pinned checksum"),
+        ([], "404"),
+    ],
     ids=["replaced", "truncated", "missing"],
 )
 async def test_another_package_leaves_nothing_behind(
@@ -75,9 +63,14 @@ async def test_another_package_leaves_nothing_behind(
     assert "caddyserver.com" in raised.value.hint and not any(tmp_path.iterdir())  # noqa: ASYNC240
 
 
-async def test_arm64_gets_the_download_step(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_platform_without_a_pin_gets_the_download_step(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(caddy_download, "get_local_platform", lambda: "linux-aarch64")
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(caddy_download, "PINS", {"linux-aarch64": caddy_download.PINS["linux-x86_64"]})
+    assert can_fetch_caddy()
+    del caddy_download.PINS["linux-aarch64"]
     assert not can_fetch_caddy()
     with pytest.raises(CollaError, match="is not installed") as raised:
         await check_caddy(None)

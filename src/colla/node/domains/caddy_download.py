@@ -1,7 +1,7 @@
 """Fetches the pinned Caddy for a gateway that has none of its own, without root or a package manager.
 
-The program is conda-forge's static build. A security release of Caddy needs a new pin here and a new release
-of colla.
+The program is conda-forge's static build. A security release of Caddy needs a new release of colla, for which
+`make lock` updates the pins.
 
 Invariant: the server is not trusted. Nothing is unpacked or run unless it has the pinned checksum.
 
@@ -18,25 +18,51 @@ import zipfile
 from pathlib import Path
 from typing import BinaryIO
 
+import msgspec
+
 from colla.host.bundle import get_local_platform
 from colla.host.release_download import download_file
 from colla.model.bundle_header import LINUX_X86_64
 from colla.model.errors import CollaError
 from colla.node.storage.durable_files import translate_disk_errors
 
-PACKAGE_NAME = "caddy-2.11.2-hfc2019e_0"
-PACKAGE_URL = f"https://conda.anaconda.org/conda-forge/linux-64/{PACKAGE_NAME}.conda"
-PACKAGE_SHA256 = "b8bdc235d38389f7cce76b8f75ce36d47e3f5bb7af631883328d9793be350622"
-PROGRAM_SHA256 = "6f817a0a5d6653c1734ff729461777dcbf4225f431f15de62def500df39fec76"
-"""The checksum of `bin/caddy` in the package."""
+PINS_FILE = Path(__file__).with_name("caddy_pins.json")
+
+
+class CaddyPin(msgspec.Struct, frozen=True):
+    """One package of conda-forge. `program_sha256` is the checksum of its `bin/caddy`."""
+
+    subdir: str
+    name: str
+    package_sha256: str
+    program_sha256: str
+
+    @property
+    def url(self) -> str:
+        """The address of the package."""
+        return f"https://conda.anaconda.org/conda-forge/{self.subdir}/{self.name}.conda"
+
+
+def read_pins() -> dict[str, CaddyPin]:
+    """Return the pins by the names of their platforms, such as `linux-aarch64`."""
+    return msgspec.json.decode(PINS_FILE.read_bytes(), type=dict[str, CaddyPin])
+
+
+PINS = read_pins()
+_PIN = PINS.get(get_local_platform(), PINS[LINUX_X86_64])
+"""This computer's pin. It is used only if `can_fetch_caddy`."""
+PACKAGE_NAME = _PIN.name
+PACKAGE_URL = _PIN.url
+PACKAGE_SHA256 = _PIN.package_sha256
+PROGRAM_SHA256 = _PIN.program_sha256
 PACKAGE_BYTES_MAX = 32 << 20
 DOWNLOAD_TIMEOUT_S = 900.0
 _CADDY_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def can_fetch_caddy() -> bool:
-    """Return whether there is a pinned Caddy for this computer. conda-forge has none for arm64."""
-    return get_local_platform() == LINUX_X86_64
+    """Return whether there is a pinned Caddy for this computer."""
+    return get_local_platform() in PINS
 
 
 def describe_manual_install() -> str:
@@ -84,14 +110,14 @@ async def download_package(target: BinaryIO) -> None:
         raise CollaError("caddy_missing", text, hint)
 
 
-def unpack_program(package: BinaryIO, program: Path) -> None:
+def unpack_program(package: BinaryIO, program: Path, name: str = PACKAGE_NAME) -> None:
     """Write the Caddy of a verified package to `program`, in place of any earlier one. Raises `OSError`."""
     import tarfile
 
     partial = program.with_name(f".{program.name}.partial")
     with (
         zipfile.ZipFile(package) as outer,
-        outer.open(f"pkg-{PACKAGE_NAME}.tar.zst") as compressed,
+        outer.open(f"pkg-{name}.tar.zst") as compressed,
         tarfile.open(fileobj=compressed, mode="r|zst") as archive,
         partial.open("wb") as target,
     ):
