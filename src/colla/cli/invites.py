@@ -144,10 +144,14 @@ def _print_join_command(context: CommandContext, response: InviteResponse) -> No
     install = response.install
     as_file = "`colla invite --file` writes a file to send instead."
     if install is None or not install.command:
-        out.print_verbatim(INSTALL_LINE)
+        # The download address may have the very release that was withdrawn.
+        is_refused = install and any(item.kind is kinds.RELEASE_NOT_IN_FORCE for item in install.findings)
+        if not is_refused:
+            out.print_verbatim(INSTALL_LINE)
         # `echo` is a shell builtin, so the join token never appears in the arguments of a process.
         out.print_verbatim(f"echo {response.join_token} | colla join")
-        out.note(f"{install.error} {as_file}".strip() if install else MAKE_HINT)
+        if not is_refused:
+            out.note(f"{install.error} {as_file}".strip() if install else MAKE_HINT)
         return
     out.print_verbatim(install.command)
     out.note("Pasted into a terminal, it installs colla and joins the group.")

@@ -468,6 +468,16 @@ def test_invite_says_what_works_if_no_source_of_the_installer_is_reachable(
     assert ("send that file" in notes and "pastes this line" in notes) == is_group_reachable
 
 
+def test_invite_names_no_installer_if_the_release_is_withdrawn(colla: RunColla, node: Any) -> None:
+    install = InstallCommandInfo(
+        "", False, "", findings=(Finding("warning", "release_not_in_force", "Gone."),)
+    )
+    node.respond("POST invites", InviteResponse("colla3abc", "club", 2e9, 1, install))
+    result = colla("invite")
+    assert result.stdout == "echo colla3abc | colla join\n"
+    assert "Gone." in result.stderr and "--file" not in result.stderr
+
+
 def test_group_relays_sends_only_what_is_changed(colla: RunColla, node: Any) -> None:
     node.respond("POST public-relays", PublicRelaysInfo((), "refused", (), 2))
     assert "uses no public relays" in colla("group", "relays", "off").stdout

@@ -54,9 +54,10 @@ async def test_choice_of_bundles(
     monkeypatch.setattr(invite_bundles, "get_local_platform", lambda: PC)
     for platform, version in local.items():
         (tmp_path / name_bundle_file(platform)).write_bytes(make_content(version, platform))
-    core: Any = SimpleNamespace(
-        members=SimpleNamespace(releases=SimpleNamespace(list_valid=lambda: published))
+    releases = SimpleNamespace(
+        list_valid=lambda: published, is_withdrawn=lambda _: False, is_orphaned=lambda *_: False
     )
+    core: Any = SimpleNamespace(members=SimpleNamespace(releases=releases))
     store: Any = SimpleNamespace(consent=SimpleNamespace(current=SimpleNamespace(accepted=())))
     found = await invite_bundles.InviteBundles(lambda: core, store).list_installers()
     assert {bundle.platform: "local" if bundle.file else "group" for bundle in found} == expected

@@ -16,13 +16,17 @@ from support.waiting import eventually
 from colla.api.invites import InviteRequest
 from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client
-from colla.core.members.releases import PublishRelease
+from colla.core.members.join_tokens import decode_join_token
+from colla.core.members.releases import PublishRelease, ReleaseBody, ReleaseFile
+from colla.host.bundle import build_download_script, get_local_platform
 from colla.host.installation import FROM_RELEASE_NAME, Installation, find_user_installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, ObjectId
+from colla.model.keys import SecretKey
 from colla.node.daemon import NodeDaemon
+from colla.node.install.installer_server import derive_download_path
 from colla.node.install.upgrades.consent import ConsentStore
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
@@ -109,23 +113,40 @@ async def test_the_withdrawal_of_the_running_release_is_reported(node: NodeDaemo
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
 
-async def test_an_invite_warns_that_it_installs_a_withdrawn_release(
+async def test_no_invite_installs_a_withdrawn_release(
     node: NodeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
     monkeypatch.setenv("COLLA_BUNDLE", str(bundle))
     await node.releases.publish([bundle])
+    server = node.installer_server
     async with Client(node.directory) as client:
+        earlier = await client.create_invite(InviteRequest())
+        script = build_download_script((await server.fetch_installers("")).installers)
+        path = derive_download_path(script, SecretKey(decode_join_token(earlier.join_token).seed).public)
+        assert earlier.install and path in earlier.install.command and server._find_script(path)[0]
 
-        async def list_codes() -> list[str]:
-            install = (await client.create_invite(InviteRequest())).install
-            assert install is not None
-            as_file = await node.installer_server.fetch_installers("")
-            return [finding.code for finding in (*install.findings, *as_file.findings)]
-
-        assert await list_codes() == []
         await client.withdraw_release(build_version())
-        assert await list_codes() == ["release_not_in_force"] * 2
+        assert not server._find_script(path)[0]
+        install = (await client.create_invite(InviteRequest())).install
+        assert install and not install.command and "withdrawn" in install.findings[0].text
+        with raises_code("no_bundle", match="withdrawn"):
+            await server.fetch_installers("")
+        assert [finding.code for finding in check_accepted_releases(node)] == ["release_not_in_force"]
+
+
+async def test_release_of_a_former_publisher_is_installed_once_it_is_published_again(
+    node: NodeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    monkeypatch.setenv("COLLA_BUNDLE", str(bundle))
+    file = ReleaseFile("colla", ObjectId(bytes(32)), 1, 1, hashlib.sha256(bundle.read_bytes()).hexdigest())
+    former = ReleaseBody(build_version(), get_local_platform(), file, NodeId(bytes(32)))
+    node.releases.consent.accept(former, build_version())
+    with raises_code("no_bundle", match="no longer an administrator"):
+        await node.installer_server.fetch_installers("")
+    await node.releases.publish([bundle])
+    assert (await node.installer_server.fetch_installers("")).installers
 
 
 async def test_the_owner_may_trust_a_former_publisher_until_the_release_is_withdrawn(

@@ -320,6 +320,17 @@ def own_release(server: ReleaseServer, monkeypatch: pytest.MonkeyPatch) -> Relea
 
 
 @pytest.mark.extended
+async def test_an_invite_does_not_install_a_withdrawn_release_from_the_download_address(
+    own_release: ReleaseServer, node: NodeDaemon, tmp_path: Path
+) -> None:
+    await node.releases.publish([write_failing_bundle(tmp_path / "colla.sh", build_version())])
+    async with Client(node.directory) as client:
+        await client.withdraw_release(build_version())
+    _, install = await create_install_command(node)
+    assert install is not None and not install.command and "withdrawn" in install.findings[0].text
+
+
+@pytest.mark.extended
 async def test_an_invite_installs_the_published_release_and_keeps_the_token_from_its_server(
     own_release: ReleaseServer, node: NodeDaemon, tmp_path: Path
 ) -> None:

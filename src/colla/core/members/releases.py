@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, ClassVar
 
 import msgspec
@@ -168,6 +169,20 @@ class ReleaseRegistry:
         member = membership.member(sponsor) if sponsor else None
         is_admin = member is not None and member.has_permission(Permission.ADMINISTER)
         return is_admin and not self.is_withdrawn(release.version)
+
+    def is_orphaned(self, version: str, accepted: Sequence[ReleaseBody]) -> bool:
+        """Return whether the version was published, but none of its releases is in force any longer.
+
+        Args:
+            accepted: Further releases to consider, whose records may be gone.
+        """
+        recorded = [
+            _decode_release(record.body)
+            for record in self._context.records.all_records(TOPIC_RELEASES)
+            if record.key.kind == KIND_RELEASE and self._find_administrator(record)
+        ]
+        releases = [release for release in (*recorded, *accepted) if release.version == version]
+        return bool(releases) and not any(map(self.is_in_force, releases))
 
     def list_withdrawals(self) -> list[tuple[Record, MemberId, str]]:
         """Return (record, administrator, version) for each valid withdrawal."""

@@ -45,7 +45,6 @@ from colla.model.keys import SecretKey
 from colla.node.install.invite_bundles import (
     InviteBundles,
     describe_age,
-    describe_withdrawal,
     find_published_installer,
 )
 from colla.node.install.upgrades.release_store import ReleaseStore
@@ -182,6 +181,8 @@ class InstallerServer:
             for installer in offered
             if (installer.platform == platform if platform else is_shell_script(installer))
         ]
+        if not offered and (refusal := self._bundles.explain_absence()):
+            raise CollaError("no_bundle", refusal.text, refusal.hint)
         if not offered:
             raise CollaError(
                 "no_bundle", "--file needs an installer bundle, and this node has none.", MAKE_HINT
@@ -189,7 +190,7 @@ class InstallerServer:
         if not chosen:
             known = ", ".join(installer.platform or "this computer's platform" for installer in offered)
             raise CollaError("no_bundle", f"This node has installers only for {known}.", PUBLISH_HINT)
-        warnings = (*describe_age(chosen), *describe_withdrawal(self._core(), chosen[0].version))
+        warnings = describe_age(chosen)
         return InstallersResponse(
             tuple([await self._bundles.fetch(installer) for installer in chosen]), warnings
         )
@@ -208,7 +209,8 @@ class InstallerServer:
         )
         published = found if isinstance(found, PublishedInstaller) else None
         if not offered and published is None:
-            return None
+            refusal = self._bundles.explain_absence()
+            return InstallCommandInfo("", False, "", findings=(refusal,)) if refusal else None
         script = path = ""
         public: list[str] = []
         addresses: list[str] = []
@@ -221,7 +223,6 @@ class InstallerServer:
             addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
         if isinstance(found, Finding) and not public:
             warnings.append(found)
-        warnings += describe_withdrawal(self._core(), offered[0].version if offered else build_version())
         has_source = bool(addresses or published)
         return InstallCommandInfo(
             build_install_command(join_token, addresses, path, script, published) if has_source else "",
@@ -235,6 +236,8 @@ class InstallerServer:
     async def _find_published(self) -> PublishedInstaller | Finding | None:
         # The download address is outside the group, so it needs the same consent as the public relays.
         if find_public_relays(self._core(), self._settings.current).state != "on":
+            return None
+        if self._core().members.releases.is_withdrawn(build_version()):
             return None
         return await find_published_installer()
 
@@ -365,9 +368,10 @@ class InstallerServer:
     def _find_script(self, path: str) -> tuple[str, tuple[InstallerInfo, ...]]:
         """Return the script that a URL path names for an open invite, and its installers, or ("", ())."""
         tokens = self._list_open_join_tokens()
+        allowed = [item for item in self._installers if not self._bundles.find_refusal(item.version)]
         found = (
             (script, installers)
-            for script, installers in _list_scripts(self._installers).items()
+            for script, installers in _list_scripts(allowed).items()
             if any(path == derive_download_path(script, key) for key in tokens)
         )
         return next(found, ("", ()))

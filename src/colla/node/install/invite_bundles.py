@@ -5,6 +5,7 @@ Invariants:
   newer release that waits for the owner's consent is never handed on.
 - A bundle from the group's storage is offered only if its publisher also published, under the same version,
   the very bundle that this node's owner installed or accepted.
+- None has a version that was withdrawn, or whose publisher is no longer an administrator.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class InviteBundles:
         self._core = core
         self._releases = releases
         self._hashed: dict[tuple[Path, int], InstallerInfo] = {}
+        self._local_versions: list[str] = []
         self._fetches: dict[str, asyncio.Task[InstallerInfo | CollaError]] = {}
         self._tasks = BackgroundTasks()
 
@@ -57,6 +59,7 @@ class InviteBundles:
             OSError: A bundle on this machine cannot be read.
         """
         local = await asyncio.to_thread(self._read_local)
+        self._local_versions = [installer.version for installer in local]
         published = [
             InstallerInfo(
                 release.platform,
@@ -69,7 +72,26 @@ class InviteBundles:
         ]
         same = [installer for installer in local if installer.version == build_version() or not published]
         by_platform = {installer.platform: installer for installer in (*published, *same)}
-        return [by_platform[name] for name in sorted(by_platform, reverse=True)]
+        ordered = (by_platform[name] for name in sorted(by_platform, reverse=True))
+        return [installer for installer in ordered if not self.find_refusal(installer.version)]
+
+    def find_refusal(self, version: str) -> Finding | None:
+        """Return why no invite may install this version, or None if one may."""
+        releases = self._core().members.releases
+        if releases.is_withdrawn(version):
+            why = "an administrator has withdrawn it"
+            hint = "Upgrade this node, or invite from a node that runs another release."
+        elif releases.is_orphaned(version, self._releases.consent.current.accepted):
+            why = "its publisher is no longer an administrator"
+            hint = "Ask an administrator to publish a newer release, or this one again if it can be trusted."
+        else:
+            return None
+        text = f"An invite does not install colla {version}, because {why}."
+        return Finding("warning", kinds.RELEASE_NOT_IN_FORCE.code, text, hint)
+
+    def explain_absence(self) -> Finding | None:
+        """Return the refusal because of which the latest `list_installers` was empty, if there is one."""
+        return next(filter(None, map(self.find_refusal, (*self._local_versions, build_version()))), None)
 
     async def fetch(self, installer: InstallerInfo) -> InstallerInfo:
         """Return the installer with its file. The download goes on if the caller is canceled.
@@ -165,15 +187,6 @@ async def find_published_installer() -> PublishedInstaller | Finding | None:
         cause = f"This node runs colla {build_version()}, and {url} has {release.version}."
     text = f"The invite cannot install colla from the project's download address. {cause}"
     return Finding("warning", kinds.INSTALLER_UNPUBLISHED.code, text)
-
-
-def describe_withdrawal(core: Core, version: str) -> tuple[Finding, ...]:
-    """Return a warning if the group has withdrawn the version that an invite installs."""
-    if not core.members.releases.is_withdrawn(version):
-        return ()
-    text = f"The invite installs colla {version}, which an administrator has withdrawn."
-    hint = "If you do not trust that release, invite from a node that runs another one."
-    return (Finding("warning", kinds.RELEASE_NOT_IN_FORCE.code, text, hint),)
 
 
 def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:

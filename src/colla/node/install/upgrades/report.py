@@ -118,13 +118,20 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
     """
     core = node.core
     accepted = node.releases.consent.current.accepted
-    return [
+    warnings = [
         _warn_about_release(core, release)
         for release in accepted
         if not is_newer(build_version(), release.version)
         and core.joined
         and not core.members.releases.is_in_force(release)
     ]
+    is_accepted = any(release.version == build_version() for release in accepted)
+    if not is_accepted and core.members.releases.is_withdrawn(build_version()):
+        # An invite that was sent before the withdrawal may have installed it.
+        text = f"This node runs colla {build_version()}, which an administrator has withdrawn."
+        hint = "If you do not trust it, reinstall this account. Otherwise ask for a new release."
+        warnings.append(Finding("warning", kinds.RELEASE_NOT_IN_FORCE.code, text, hint))
+    return warnings
 
 
 def _warn_about_release(core: Core, release: ReleaseBody) -> Finding:
