@@ -37,8 +37,10 @@ from pathlib import Path
 from random import Random
 
 from colla.model.ids import NodeId, ObjectId
+from colla.model.manifest import ChunkId
 from colla.node.links import LinkError
 from colla.node.objects import ObjectStore, fetch_object, serve_objects
+from colla.node.objects.transfer import ChunkRequest
 
 HOLDER = NodeId(bytes(32))
 BLOCK = 1024 * 1024
@@ -87,8 +89,11 @@ def serve_source(directory: Path, plain: Path, ports: Connection) -> None:
 async def _serve_source(directory: Path, plain: Path, ports: Connection) -> None:
     store = await ObjectStore.open(directory, LIMIT_BYTES, print, lambda _: False)
 
+    async def permit_all(request: ChunkRequest) -> tuple[ChunkId, ...]:
+        return request.chunks
+
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await serve_objects(TcpStream(reader, writer), store)
+        await serve_objects(TcpStream(reader, writer), store, permit_all)
         writer.close()
 
     def send_plain(listener: socket.socket) -> None:

@@ -71,6 +71,7 @@ from colla.model.contribution import Contribution
 from colla.model.errors import InvariantViolationError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.object_scope import UNSCOPED, ObjectScope, ScopedObject
 from sim.alerts import SimAlertService
 from sim.disk import PersistOutcome, SimDisk
 from sim.environment import SimEnvironment
@@ -476,10 +477,15 @@ class SimHost:
         self.world.after(ENVIRONMENTS_ATTACH_S, self._post_environments)
         return pending
 
-    def put_object(self, object_id: ObjectId, size_bytes: int) -> None:
-        """Store an object on this host, as if its owner had uploaded it, and tell the core."""
-        self.objects.put(object_id, size_bytes)
-        self.post(ObjectStored(object_id, size_bytes))
+    def put_object(self, object_id: ObjectId, size_bytes: int, scope: ObjectScope = UNSCOPED) -> None:
+        """Store an object on this host, as if its owner had uploaded it for `scope`, and tell the core."""
+        self.objects.put(object_id, size_bytes, scope)
+        self.post(ObjectStored(object_id, size_bytes, scopes=self.objects.scopes[object_id]))
+
+    def may_send_object(self, peer: NodeId, wanted: ScopedObject) -> bool:
+        """Return whether `peer` may read this host's copy of an object. No snapshots are simulated."""
+        held = self.objects.scopes.get(wanted.object, ())
+        return self.core.objects.access.may_send(peer, wanted, held, lambda program: {})
 
     def on_volume_changed(self, service: ServiceId, before: SimVolumeState, *, by_fault: bool) -> None:
         for observer in self.observers:
@@ -526,6 +532,7 @@ class SimHost:
             disk_full=self.is_running and self.disk.free_bytes is not None,
             previous_start_number=self.core.outbox.start_number if self.is_running else 0,
             platform=self.settings.platform,
+            object_scopes=self.objects.scopes,
         )
         if core.own.disk_full:
             self.world.after(DISK_SPACE_CHECK_S, self._poll_disk_space, core)

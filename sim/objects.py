@@ -16,6 +16,7 @@ from typing import Protocol
 from colla.core.contract.effects import FetchObject
 from colla.core.contract.events import CoreEvent, FetchFailed, FetchProgressed, ObjectCorrupted, ObjectFetched
 from colla.model.ids import NodeId, ObjectId
+from colla.model.object_scope import UNSCOPED, ObjectScope, ScopedObject, covers
 from sim.disk import SimDisk
 from sim.network import DIAL_TIMEOUT_S, NetworkEndpoint, SimNetwork
 from sim.world import SimWorld
@@ -42,6 +43,9 @@ class ObjectHolder(NetworkEndpoint, Protocol):
 
     @property
     def objects(self) -> SimObjectStore: ...
+
+    def may_send_object(self, peer: NodeId, wanted: ScopedObject) -> bool:
+        """Return whether `peer` may read this host's copy of an object."""
 
 
 @dataclass(slots=True)
@@ -75,6 +79,8 @@ class SimObjectStore:
         `find_host` returns a node's host, and `post_event` delivers events to the local core.
         """
         self.sizes: dict[ObjectId, int] = {}
+        self.scopes: dict[ObjectId, tuple[ObjectScope, ...]] = {}
+        """For whom this host holds each object. Corruption does not change that."""
         self.corrupted: dict[ObjectId, None] = {}
         self.missing_bytes: dict[ObjectId, float] = {}
         """The number of bytes that each partially stored object still lacks."""
@@ -95,14 +101,17 @@ class SimObjectStore:
         """Return the IDs of the partially stored objects, sorted."""
         return sorted(self.missing_bytes)
 
-    def put(self, object_id: ObjectId, size_bytes: int) -> None:
-        """Record that the complete object is stored on this host."""
+    def put(self, object_id: ObjectId, size_bytes: int, scope: ObjectScope = UNSCOPED) -> None:
+        """Record that the complete object is stored on this host, also for `scope`."""
+        held = self.scopes.get(object_id, ())
+        self.scopes[object_id] = held if covers(held, scope) else (*held, scope)
         self.sizes[object_id] = size_bytes
         self.missing_bytes.pop(object_id, None)
 
     def forget(self, object_id: ObjectId) -> None:
         """Delete the object, including any partial download."""
         self.sizes.pop(object_id, None)
+        self.scopes.pop(object_id, None)
         self.corrupted.pop(object_id, None)
         self.missing_bytes.pop(object_id, None)
 
@@ -119,6 +128,7 @@ class SimObjectStore:
         """Delete all objects and abort all downloads."""
         self._reset_count += 1
         self.sizes.clear()
+        self.scopes.clear()
         self.corrupted.clear()
         self.missing_bytes.clear()
 
@@ -128,8 +138,8 @@ class SimObjectStore:
         A corrupted object is reported to the core and becomes partial, with one chunk missing.
         """
         if object_id in self.corrupted:
-            size_bytes = self.sizes[object_id]
-            self.forget(object_id)
+            size_bytes = self.sizes.pop(object_id)
+            del self.corrupted[object_id]
             self.missing_bytes[object_id] = float(min(CHUNK_BYTES, size_bytes))
             self._post_event(ObjectCorrupted(object_id, "a chunk does not match its hash"))
             return False
@@ -142,8 +152,9 @@ class SimObjectStore:
 
         `done` receives progress events and the outcome, unless the process dies.
         """
-        if effect.object in self.sizes and effect.object not in self.corrupted:
-            done(ObjectFetched(effect.id, effect.object, self.sizes[effect.object]))
+        held = self.scopes.get(effect.object, ())
+        if effect.object in self.sizes and effect.object not in self.corrupted and covers(held, effect.scope):
+            done(ObjectFetched(effect.id, effect.object, self.sizes[effect.object], held))
             return
         holders = [node for node in effect.holders if node != self._own_node()]
         remaining_bytes = self.missing_bytes.get(effect.object, -1.0)
@@ -212,7 +223,11 @@ class SimObjectStore:
         object_id = transfer.effect.object
         if transfer.reset_count != self._reset_count:
             return
-        if holder.links is None or not holder.objects.read(object_id):
+        if (
+            holder.links is None
+            or not self._may_read(holder, transfer.effect)
+            or not holder.objects.read(object_id)
+        ):
             transfer.failure_reason = "a source node does not have the object"
             self._try_next_holders(transfer)
             return
@@ -220,6 +235,11 @@ class SimObjectStore:
         if transfer.bytes_left < 0:
             transfer.bytes_left = float(transfer.size_bytes)
         self._transfer_piece(transfer, holder, holder.links.node)
+
+    def _may_read(self, holder: ObjectHolder, effect: FetchObject) -> bool:
+        me = self._own_node()
+        wanted = ScopedObject(effect.object, effect.scope)
+        return me is not None and holder.may_send_object(me, wanted)
 
     def _transfer_piece(self, transfer: SimTransfer, holder: ObjectHolder, node: NodeId) -> None:
         """Transfer one piece and schedule the next."""
@@ -258,9 +278,11 @@ class SimObjectStore:
         if free_bytes is not None and free_bytes < size_bytes:
             self._finish(transfer, FetchFailed(transfer.effect.id, object_id, "the disk is full"))
             return
-        self.put(object_id, size_bytes)
+        self.put(object_id, size_bytes, transfer.effect.scope)
         self.fetched += 1
-        self._finish(transfer, ObjectFetched(transfer.effect.id, object_id, size_bytes))
+        self._finish(
+            transfer, ObjectFetched(transfer.effect.id, object_id, size_bytes, self.scopes[object_id])
+        )
 
     def _finish(self, transfer: SimTransfer, outcome: CoreEvent) -> None:
         if transfer.reset_count == self._reset_count:

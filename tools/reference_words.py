@@ -236,8 +236,7 @@ PROJECT = {
     ),
     "runs_on": (
         "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
-        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--runs-on` or `colla service runs-on` set. "
-        "Not for a static site."
+        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--runs-on` or `colla service runs-on` set."
     ),
     "limits": "See `[limits]`.",
     "healthcheck": "See `[healthcheck]`.",

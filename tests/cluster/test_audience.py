@@ -18,7 +18,6 @@ from support.waiting import eventually
 
 from colla.api.tokens import TokenCreateRequest
 from colla.model.errors import CollaError
-from colla.model.service import AllowedNodes
 
 pytestmark = pytest.mark.cluster
 
@@ -153,31 +152,6 @@ async def test_narrowing_the_audience_refuses_requests_and_ends_open_connections
         await owner.run_colla("rollback", "diary", "--yes")
         assert await fetch_front_page(owner, "diary") == PASSWORD
         assert (await owner.ask(lambda client: client.get_service("diary"))).audience == ("members",)
-
-
-async def test_a_static_site_has_no_allowed_nodes_and_says_who_reads_its_files(
-    owner: RealNode, tmp_path: Path
-) -> None:
-    site = oci.write_directory(tmp_path / "site", {"index.html": b"open"})
-    here = AllowedNodes(nodes=((await owner.ask(lambda client: client.get_node())).node,))
-    with pytest.raises(CollaError, match="every member and guest"):
-        await deploy(owner, site, "diary", 1, runs_on=here)
-    changes = [await deploy(owner, site, "diary", 1, audience=("mine",))]
-    with pytest.raises(CollaError, match="every member and guest"):
-        await owner.ask(lambda client: client.set_allowed_nodes("diary", ["mine"]))
-    await owner.ask(lambda client: client.set_allowed_nodes("diary", ["any"]))
-    changes.append(await owner.ask(lambda client: client.set_audience("diary", ["members"])))
-    (site / "index.html").write_text("more")
-    changes.append(await deploy(owner, site, "diary", 1, audience=("members",)))
-
-    await eventually(lambda: fetch_front_page(owner, "diary"), "there is a version to roll back to")
-    await deploy(owner, site, "diary", 1, runs_on=here, **FILE_SERVER)
-    with pytest.raises(CollaError, match="every member and guest"):
-        await deploy(owner, site, "diary", 1)
-    changes.append(await owner.ask(lambda client: client.rollback("diary")))
-    for change in changes:
-        codes = [finding.code for finding in change.findings]
-        assert "site_files_readable" in codes and "runs_outside_audience" not in codes
 
 
 @needs_browser

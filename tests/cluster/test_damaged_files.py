@@ -117,6 +117,7 @@ KINDS = (
     FileKind("snapshots/*", FileRole.SNAPSHOTS),
     FileKind("objects/chunks/*", FileRole.CHUNK),
     FileKind("objects/held/*", FileRole.HINT),
+    FileKind("objects/scopes/*", FileRole.HINT),
     FileKind("objects/materialised/*", FileRole.HINT),
     FileKind("objects/scrubbed", FileRole.HINT, bytes(32)),
     FileKind("objects/puts/00", FileRole.HINT, bytes(32)),

@@ -25,7 +25,7 @@ async def test_restarted_holder_is_asked_again(tmp_path: Path) -> None:
     try:
         before = files()
         node = psutil.Process(putter.process.pid)
-        putting = asyncio.create_task(putter.ask(lambda client: client.put_object(film)))
+        putting = asyncio.create_task(putter.ask(lambda client: client.put_object(film, "film")))
         await eventually(lambda: files() > before, "the holder fetches")
         # A suspended node detects no failures, so the restart seems instant to it even on a slow machine.
         node.suspend()

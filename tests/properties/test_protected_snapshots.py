@@ -507,8 +507,8 @@ async def test_a_fetched_program_counts_against_the_contribution(
     holdings = LocalObjects((), volume_bytes=lambda: 0)
     fetched = asyncio.Event()
 
-    async def ensure_local(program: ObjectId, author: bytes, *, is_own: bool = True) -> None:
-        holdings.on_stored(program, 1000, is_own, None)
+    async def ensure_local(program: ObjectId, scope: bytes, author: bytes, *, is_own: bool = True) -> None:
+        holdings.on_stored(program, 1000, is_own, (scope,), None)
         fetched.set()
 
     snapshots._object_service = SimpleNamespace(ensure_local=ensure_local)
@@ -591,7 +591,7 @@ async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
     core.objects.shares = SimpleNamespace(
         fits=lambda value, size, member: holdings.bytes_given() + size <= 300
     )
-    fetch = AsyncMock(side_effect=lambda value, node, is_own: holdings.add(value, real_sizes[value]))
+    fetch = AsyncMock(side_effect=lambda value, scope, node, is_own: holdings.add(value, real_sizes[value]))
     snapshots._object_service = AsyncMock(ensure_local=fetch)
     siege.victim.background_tasks.spawn(snapshots.fetch_values())
     await eventually(holdings.object_ids)

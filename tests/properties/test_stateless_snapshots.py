@@ -29,10 +29,13 @@ class StoringNode:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.running_s = 0.0
+        self.is_allowed = True
         self.definition: ServiceDefinition | None = None
         self.core: Any = SimpleNamespace(
             catalog=SimpleNamespace(services=self._list_services),
             objects=SimpleNamespace(holdings=LocalObjects((), volume_bytes=lambda: 0)),
+            context=SimpleNamespace(may_hold_files=lambda service, node: self.is_allowed),
+            identity=SimpleNamespace(node=b"n"),
             contribution=SimpleNamespace(disk_bytes=1000),
         )
 
@@ -58,7 +61,7 @@ class StoringNode:
         self.definition = ServiceDefinition(
             replace(SPECIFICATION, **changes), owner, SettingOrigins(), (), {}
         )
-        self.core.objects.holdings.add(self.definition.specification.object, 1)
+        self.core.objects.holdings.add(self.definition.specification.object, 1, (BLOG,))
         self.kept.update()
 
     async def wait(self, seconds: float) -> None:

@@ -16,8 +16,8 @@ class ObjectPutRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         path: The absolute path on this machine.
-        name: The name under which the object is listed. If empty, the object is only stored, for use by a
-            service.
+        name: The name under which the object is listed. If empty, the object stays on this node until a
+            deploy copies it to the nodes that may run the service.
         encrypted: Whether to encrypt the object.
         encrypted_for: If `encrypted` is set, the members who can decrypt it besides the caller. If empty, all
             members can.
@@ -41,7 +41,7 @@ class ObjectPutResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         object: The object's ID.
-        copies: The number of storage nodes that have stored the content durably.
+        copies: The number of storage nodes that have stored the content durably, or 0 if it has no name.
         desired_copies: The number of copies that the group aims for.
         reasons: Why nodes did not store a copy.
         durable_nodes: The number of nodes that have stored the object's name durably, or 0 if it has no name.

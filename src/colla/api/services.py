@@ -435,6 +435,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """Whether to replace replicas that are known to have data outside the volume. Otherwise the request fails
     with `discards_data`.
     """
+    transfer: str = ""
+    """An ID of the caller's choice, under which the list of transfers reports the copying of the files."""
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"
@@ -488,6 +490,20 @@ class RunsOnRequest(msgspec.Struct, frozen=True):
     runs_on: tuple[str, ...]
 
 
+class FileCopiesInfo(msgspec.Struct, frozen=True):
+    """How a deploy has stored a service's files on the nodes that may run it.
+
+    Attributes:
+        copies: The number of nodes that have stored them durably.
+        desired_copies: The number of copies that the group aims for.
+        reasons: Why nodes did not store a copy.
+    """
+
+    copies: int
+    desired_copies: int
+    reasons: tuple[str, ...] = ()
+
+
 class ServiceChangeResponse(msgspec.Struct, frozen=True):
     """The result of a change to a service.
 
@@ -499,6 +515,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
         changes: For the deploy of an existing service, what it changed.
         kept: For a deploy, the settings that kept their values from earlier flags.
         release: For a deploy, the ID of the release phase that the version must pass, or 0.
+        files: For a deploy of files that are on this node, their copies.
     """
 
     service: str
@@ -509,6 +526,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
     changes: tuple[SettingChange, ...] = ()
     kept: tuple[str, ...] = ()
     release: int = 0
+    files: FileCopiesInfo | None = None
 
 
 class ScaleRequest(msgspec.Struct, frozen=True):

@@ -6,8 +6,8 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -17,7 +17,7 @@ import msgspec
 import typer
 
 from colla.api.objects import ObjectPutResponse
-from colla.api.services import ServiceChangeResponse, ServiceInfo
+from colla.api.services import FileCopiesInfo, ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     FAILURE_CHECK_INTERVAL_S,
     WAIT_S,
@@ -88,8 +88,7 @@ RunsOnOption = Annotated[
     typer.Option(
         "--runs-on",
         metavar="WHO",
-        help=f"Whose nodes may run and store the service, unless it is a static site. {RUNS_ON_HELP} "
-        "Repeatable.",
+        help=f"Whose nodes may run and store the service. {RUNS_ON_HELP} Repeatable.",
     ),
 ]
 VariableOption = Annotated[
@@ -479,11 +478,11 @@ async def _attempt_deploy(
         is_own = before is not None and before.owner == (await client.get_node()).member_name
         deployed = before.specification if before and is_own else None
         on_import = partial(show_import, out, progress, plan.specification.name)
-        upload = partial(_upload_files, client, progress, plan.specification.name)
+        watch = partial(_show_transfer, client, progress, plan.specification.name)
         change, stored, imported = await deploy_project(
             project,
             DeployDestination(
-                client, secrets, deployed, on_import, needs_capacity=wait_s is not None, upload=upload
+                client, secrets, deployed, on_import, needs_capacity=wait_s is not None, watch_transfer=watch
             ),
             lambda text: progress.update(f"{plan.specification.name}: {text}"),
             partial(_print_remarks, context),
@@ -502,7 +501,7 @@ async def _attempt_deploy(
     if out.json:
         out.print_json(report)
         return
-    _warn_about_missing_copies(context, stored)
+    _warn_about_missing_copies(context, change.files)
     elapsed_s = None if wait_s is None else time.monotonic() - started_s
     _print_deploy_result(context, change, stored, report, elapsed_s, has_imported=imported is not None)
     _note_oidc_settings(context, report, before)
@@ -520,10 +519,9 @@ def _print_remarks(context: CommandContext, staged: StagedDirectory) -> None:
         context.out.warn(text)
 
 
-async def _upload_files(
-    client: Client, progress: StatusLine, name: str, directory: Path
-) -> ObjectPutResponse:
-    """Store the files of the service `name` in the group, and show how far that is."""
+@asynccontextmanager
+async def _show_transfer(client: Client, progress: StatusLine, name: str) -> AsyncIterator[str]:
+    """Provide an ID for storing the files of the service `name` in the group, and show how far that is."""
     transfer = os.urandom(8).hex()
 
     async def follow_transfer() -> None:
@@ -539,7 +537,7 @@ async def _upload_files(
 
     async with TaskScope() as scope:
         scope.spawn(follow_transfer())
-        return await client.put_object(directory, transfer=transfer)
+        yield transfer
 
 
 async def _wait_for_rollout(
@@ -576,7 +574,9 @@ async def _wait_for_rollout(
         raise await _report_failed_update(client, change, error, progress, wait_s) from None
 
 
-def _warn_about_missing_copies(context: CommandContext, stored: ObjectPutResponse) -> None:
+def _warn_about_missing_copies(context: CommandContext, stored: FileCopiesInfo | None) -> None:
+    if stored is None:
+        return
     for reason in stored.reasons if stored.copies < stored.desired_copies else ():
         context.out.warn(
             f"Only {stored.copies} of {stored.desired_copies} copies of the files are stored: {reason}"
@@ -684,7 +684,9 @@ def _print_deploy_result(
     done = f"{'Created' if change.created else 'Updated'} {change.name} ({format_size(stored.size_bytes)})."
     if not (change.created or change.changes or has_imported):
         done = f"{change.name} is unchanged, so nothing was restarted."
-    context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
+    if change.files is not None:
+        done += f" Its files are stored on {format_count(change.files.copies, 'node')}."
+    context.out.note(done)
     if change.created and (volume := report.specification.volume):
         later = ", and more when its nodes contribute more" if has_default_size(report.origins) else ""
         context.out.note(f"Its volume can hold {format_size(volume.max_size_bytes)}{later}.")

@@ -779,8 +779,11 @@ class Client:
         """Create a service or update the one of the same name, without waiting for replicas to start.
 
         Store the service's files with `put_object` first, and put the resulting object ID in `request`.
+        They are then copied to nodes that may run the service.
         """
-        return await self._call("POST", "services", ServiceChangeResponse, request)
+        return await self._call(
+            "POST", "services", ServiceChangeResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+        )
 
     async def get_release_phase(self, name: str, after: int = 0) -> ReleasePhaseInfo:
         """Return the release phase of a service's latest deploy, with its output after the line `after`."""
@@ -1094,8 +1097,8 @@ class Client:
 
         Args:
             path: The local file or directory.
-            name: The name under which members can list and download the object. If empty, the object is
-                stored without a name, for use as a service's files.
+            name: The name under which members can list and download the object. If empty, the object
+                stays on this node until `deploy` uses it as a service's files.
             encrypted_for: The members who can decrypt the object. An empty tuple means all members, and None
                 disables encryption.
             replace: Overwrite the name even if another member owns it.

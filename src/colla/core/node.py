@@ -15,7 +15,7 @@ Invariant: each step, including all messages that the node sends to itself, fini
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any
 
@@ -82,6 +82,7 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.object_scope import ObjectScope
 from colla.model.record import TOPIC_CATALOG
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.service import Service
@@ -149,6 +150,7 @@ class Core:
         disk_full: bool = False,
         previous_start_number: int = 0,
         platform: NodePlatform = UNKNOWN_PLATFORM,
+        object_scopes: Mapping[ObjectId, tuple[ObjectScope, ...]] | None = None,
     ) -> None:
         """Build the subsystems and restore their state from `durable`.
 
@@ -159,6 +161,7 @@ class Core:
             held: The objects on this node's disk, with their sizes in bytes.
             previous_start_number: The start number of this process's previous core, which may not have
                 reached the disk.
+            object_scopes: The scopes of the objects in `held`, as for `LocalObjects`.
         """
         self.identity = identity
         self.config = config
@@ -181,7 +184,9 @@ class Core:
 
         # Objects and volumes share the contributed disk space, so each must know what the other uses.
         volumes: LateBound[VolumeSubsystem] = LateBound("the volume subsystem")
-        holdings = LocalObjects(held, partial_objects, volume_bytes=lambda: volumes.get().disk_bytes())
+        holdings = LocalObjects(
+            held, partial_objects, volume_bytes=lambda: volumes.get().disk_bytes(), scopes=object_scopes
+        )
         self.members = MemberSubsystems(self.shared)
         self.objects = ObjectSubsystems(self.shared, self.members, holdings)
         self.findings = FindingSubsystems(self.shared)

@@ -41,9 +41,11 @@ from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
 from colla.core.messaging.group_events import register_events
 from colla.core.messaging.mailbox import register_messages
+from colla.core.objects.access import ObjectAccess
 from colla.core.objects.copies import CopyCounter, CopyPlacer, LocalObjects, ObjectGarbageCollector
 from colla.core.objects.names import ObjectNames, register_names
-from colla.core.objects.repository import DiskShares, ObjectReferences, RepositoryAgent
+from colla.core.objects.references import ObjectReferences
+from colla.core.objects.repository import DiskShares, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
 from colla.core.objects.service_objects import ServiceObjects
 from colla.core.presence.anomalies import ClockSkewDetector
@@ -219,8 +221,9 @@ class ObjectSubsystems:
         self.placer = CopyPlacer(config, context.outbox, context.can_reach, context.node_name)
         self.counter = CopyCounter(context.me, config, context.outbox, holdings, context.repositories_for)
         collector = ObjectGarbageCollector(config, context.outbox, holdings)
+        self.access = ObjectAccess(context, references, holdings, self.placer)
         self.repository = RepositoryAgent(
-            context, references, holdings, self.placer, self.counter, collector, self.shares
+            context, references, holdings, self.placer, self.counter, collector, self.shares, self.access
         )
         self.programs = ServiceObjects(context, record_set, self.names, shared.writes)
         self.requests = ObjectRequests(
@@ -232,6 +235,7 @@ class ObjectSubsystems:
             shared.writes,
             self.shares,
             self.programs,
+            references,
         )
 
 
@@ -296,7 +300,13 @@ class ServiceSubsystems:
 
         # These subsystems write the records about services.
         self.signer = VersionSigner(context.identity, shared.membership)
-        self.editor = CatalogEditor(catalog, shared.membership, objects.names.current_frontiers, self.signer)
+        self.editor = CatalogEditor(
+            catalog,
+            shared.membership,
+            objects.names.current_frontiers,
+            self.signer,
+            context.list_nodes_without_scopes,
+        )
         self.requests = ServiceRequests(context, self.editor, writes, self.keyring, self.volumes)
         self.reactivator = ServiceReactivator(context, self.editor, writes)
         self.confirmations = ConfirmationWriter(context, shared.record_set, catalog, writes)

@@ -806,7 +806,6 @@ RELAY_NEEDED: Final = FindingKind(
 )
 RUNS_OUTSIDE_AUDIENCE: Final = FindingKind("runs_outside_audience", dismissal=None, grouping=None)
 SETUP_UNCONFIRMED: Final = FindingKind("setup_unconfirmed", dismissal=None, grouping=None)
-SITE_FILES_READABLE: Final = FindingKind("site_files_readable", dismissal=None, grouping=None)
 SLOW_DISK: Final = FindingKind("slow_disk", dismissal=None, grouping=None)
 TRANSFER_NOT_FINAL: Final = FindingKind("transfer_not_final", dismissal=None, grouping=None, panel="service")
 TRANSFER_OFFERED: Final = FindingKind("transfer_offered", dismissal=None, grouping=None, panel="handover")

@@ -208,6 +208,14 @@ class AllowedNodes(msgspec.Struct, frozen=True):
         """Whether any member's node may run the service."""
         return not (self.members or self.nodes)
 
+    def admits(self, node: NodeId, member: MemberId | None, owner: MemberId) -> bool:
+        """Return whether the node of `member` may run a service of `owner`. See `Service.allows_node`."""
+        if self.allows_any:
+            return True
+        return member is not None and (
+            member == owner or member.hex() in self.members or node.hex() in self.nodes
+        )
+
     def is_within(self, other: AllowedNodes, owner: MemberId) -> bool:
         """Return whether `other` has all entries of this list, for a service of `owner`."""
         if other.allows_any or self.allows_any:
@@ -775,6 +783,8 @@ class Service(msgspec.Struct, frozen=True):
     """Whether that is above this node's. The other fields are then only the known part, and grant nothing."""
     restore_source: str = ""
     """The ID of the backup, snapshot or service from which it is being filled. It cannot start meanwhile."""
+    confines_files: bool = False
+    """Whether its allowed nodes also confine the copies of its files that protocol 19 has or would get."""
 
     @property
     def pending_imports(self) -> list[str]:
@@ -881,11 +891,7 @@ class Service(msgspec.Struct, frozen=True):
         Args:
             member: The member who owns `node`, or None if it is not in the group.
         """
-        runs_on = self.specification.runs_on
-        if runs_on.allows_any:
-            return True
-        named = node.hex() in runs_on.nodes or (member is not None and member.hex() in runs_on.members)
-        return member is not None and (member == self.owner or named)
+        return self.specification.runs_on.admits(node, member, self.owner)
 
 
 def is_disputed(rivals: Sequence[Service]) -> bool:

@@ -271,17 +271,6 @@ def merge_setting[ValueT](
     return (default, FILES) if unset or current[1] == origin == FILES else current
 
 
-def restricted_site_error(name: str) -> CollaError:
-    """Return the refusal (`bad_runs_on`) to restrict the allowed nodes of the static site `name`."""
-    return CollaError(
-        "bad_runs_on",
-        f"{name} is a static site, so --runs-on cannot keep it private: its files are its data, and deployed "
-        "files are copied to other nodes, where every member and guest can read them.",
-        "Keep private files in an app's volume, such as the file share's. To publish these anyway, deploy "
-        "with `--runs-on any`, which also replaces an earlier restriction and `runs_on` in colla.toml.",
-    )
-
-
 def revert_update(
     current: ServiceSettings, before: ServiceSettings, outcome: UpdateOutcome, owner: MemberId
 ) -> ServiceSettings:

@@ -109,6 +109,7 @@ from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.sites import choose_site
 from colla.node.monitoring.space import DISK_FULL, SpaceMonitor
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
+from colla.node.objects.guard import ObjectGuard
 from colla.node.objects.service import ObjectService
 from colla.node.objects.store import ChunkScrubber
 from colla.node.objects.transfer import OBJECT_STREAM, ObjectFetcher
@@ -281,6 +282,7 @@ class NodeDaemon(DaemonBase):
         self.backup_host = self._create_backup_host()
         self.held_snapshots = self._create_held_snapshots()
         stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
+        self.object_guard = ObjectGuard(core, self.objects, self.held_snapshots.find_owners, post)
         self.snapshot_maintenance = self._create_snapshot_maintenance()
         self.space = SpaceMonitor(directory, core, self.volumes, self.held_snapshots, self.rpc)
         # The group's domains.
@@ -567,6 +569,7 @@ class NodeDaemon(DaemonBase):
             disk_full=disk_full,
             previous_start_number=start_before,
             platform=get_node_platform(),
+            object_scopes={item.object: item.scopes for item in listed},
         )
         core.own.chosen_site = self.settings.current.site
         if founding:
@@ -697,6 +700,7 @@ class NodeDaemon(DaemonBase):
         spawn(self.held_snapshots.report_usage)
         spawn(self.held_snapshots.fetch_programs)
         spawn(self.held_snapshots.fetch_values)
+        spawn(self.object_guard.scope_old_copies)
         spawn(self.backups.run)
         spawn(self.backup_host.run)
         spawn(self.recovery.run_escrow)
@@ -998,7 +1002,8 @@ class NodeDaemon(DaemonBase):
             self._tasks.spawn(stream.abort())
 
         if kind == OBJECT_STREAM:
-            self._tasks.spawn(serve_objects(stream, self.objects), abort)
+            authorize = partial(self.object_guard.authorize, peer)
+            self._tasks.spawn(serve_objects(stream, self.objects, authorize), abort)
         elif kind == TUNNEL_STREAM:
             self._tasks.spawn(self.tunnels.serve(peer, stream), abort)
         elif kind == VOLUME_STREAM:

@@ -48,6 +48,7 @@ from colla.core.contract.events import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.model.object_scope import ScopedObject
 from colla.node.links import Links
 from colla.node.logs import NodeEventLog
 from colla.node.objects import ObjectStore, TransferProgress
@@ -187,8 +188,9 @@ class NodeEffectPerformer:
                 reported_s = now_s
                 self._post(FetchProgressed(effect.id, effect.object, progress.done_bytes))
 
-        fetched = await self._fetches.fetch(effect.object, effect.holders, on_progress)
-        return ObjectFetched(effect.id, effect.object, fetched.size)
+        wanted = ScopedObject(effect.object, effect.scope)
+        fetched = await self._fetches.fetch(wanted, effect.holders, on_progress, effect.reusable)
+        return ObjectFetched(effect.id, effect.object, fetched.size, fetched.scopes)
 
     async def _dial(self, effect: DialPeer) -> CoreEvent:
         async with self._dials:

@@ -51,14 +51,14 @@ class ApiOperation:
         self._canceled = not self.committed
         return self._canceled
 
-    async def wait_unless_canceled(self, work: Awaitable[object]) -> None:
+    async def wait_unless_canceled[T](self, work: Awaitable[T]) -> T:
         """Await `work`, but cancel it and raise like `check` if the request is canceled meanwhile."""
         async with TaskScope() as scope:
             task = scope.spawn_awaited(work)
             while not task.done():
                 await asyncio.wait([task], timeout=CANCEL_POLL_S)
                 self.check()
-            task.result()
+            return task.result()
 
 
 class OperationRegistry:

@@ -7,8 +7,8 @@ a failed update, because the group does that (decision 0095).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -91,7 +91,7 @@ class DeployApi(Protocol):
 
     async def list_nodes(self) -> tuple[NodeSummary, ...]: ...
     async def check_placement(self, request: PlacementCheckRequest) -> None: ...
-    async def put_object(self, path: Path) -> ObjectPutResponse: ...
+    async def put_object(self, path: Path, *, transfer: str) -> ObjectPutResponse: ...
     async def deploy(self, request: DeployRequest) -> ServiceChangeResponse: ...
     def import_initial_data(
         self, name: str, request: InitialImportRequest
@@ -99,7 +99,7 @@ class DeployApi(Protocol):
 
 
 class PublishedVersion(NamedTuple):
-    """What a deploy has changed, how its files are stored, and how its initial import ended."""
+    """What a deploy has changed, what it has uploaded, and how its initial import ended."""
 
     change: ServiceChangeResponse
     stored: ObjectPutResponse
@@ -114,7 +114,7 @@ class DeployDestination:
         deployed: The specification of the service that the deploy updates, or None if it creates one.
         needs_capacity: Whether to refuse a deploy that no online node could run.
         on_import: Receives the progress of an initial import.
-        upload: Stores a directory in place of `api.put_object`, so that a command can show the progress.
+        watch_transfer: Provides the ID of the files' transfer while it runs, so that a command can show it.
     """
 
     def __init__(
@@ -125,9 +125,9 @@ class DeployDestination:
         on_import: Callable[[DirectoryImportProgress], None] = lambda progress: None,
         *,
         needs_capacity: bool = True,
-        upload: Callable[[Path], Awaitable[ObjectPutResponse]] | None = None,
+        watch_transfer: Callable[[], AbstractAsyncContextManager[str]] = lambda: nullcontext(""),
     ) -> None:
-        self._upload = upload or api.put_object
+        self._watch_transfer = watch_transfer
         self.deployed = deployed
         self._on_import = on_import
         self._api = api
@@ -153,14 +153,16 @@ class DeployDestination:
             CollaError: The node's error. If only copying the data fails, the version is published, and does
                 not start until a later deploy has copied it.
         """
-        stored = await self._upload(directory)
-        report("publishing the new version")
-        request = replace(
-            plan.build_request(stored.object, stored.size_bytes),
-            secrets=dict(self._secrets),
-            expected_mounts=hash_mounts(self.deployed),
-        )
-        change = await self._api.deploy(request)
+        async with self._watch_transfer() as transfer:
+            stored = await self._api.put_object(directory, transfer=transfer)
+            report("publishing the new version")
+            request = replace(
+                plan.build_request(stored.object, stored.size_bytes),
+                secrets=dict(self._secrets),
+                expected_mounts=hash_mounts(self.deployed),
+                transfer=transfer,
+            )
+            change = await self._api.deploy(request)
         if not plan.import_sources:
             return PublishedVersion(change, stored)
         report("copying the existing data")

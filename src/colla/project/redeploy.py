@@ -16,12 +16,9 @@ from colla.model.service import SettingOrigins, Specification
 from colla.model.service_settings import (
     ENV_PREFIX,
     FILES,
-    FLAG,
     SECRET_PREFIX,
     VOLUME_PATHS,
     list_settings,
-    merge_setting,
-    restricted_site_error,
 )
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.variables import to_secret_name
@@ -85,31 +82,8 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
     specify others, because they may have come from flags.
 
     Raises:
-        CollaError: Any error of `plan_deploy`, or `bad_runs_on` for a static site with allowed nodes. The
-            node refuses that too, but only after the files have been copied to other nodes.
+        CollaError: Any error of `plan_deploy`.
     """
-    plan = _plan_with_earlier_flags(path, options, service)
-    if plan.specification.environment == STATIC and _will_restrict_nodes(plan, service):
-        raise restricted_site_error(plan.specification.name)
-    return plan
-
-
-def _will_restrict_nodes(plan: DeployPlan, service: DeployedService | None) -> bool:
-    requested = plan.runs_on != ("any",) if plan.runs_on else None
-    if service is None:
-        return bool(requested)
-    is_restricted, _ = merge_setting(
-        (not service.specification.runs_on.allows_any, service.origins.runs_on),
-        (requested, FLAG if plan.options.runs_on else FILES),
-        False,
-        unset="runs_on" in plan.options.unset,
-    )
-    return is_restricted
-
-
-def _plan_with_earlier_flags(
-    path: Path, options: DeployOptions, service: DeployedService | None
-) -> DeployPlan:
     if service is None:
         return plan_deploy(path, options)
     options = recall_directory_options(path, options, service)

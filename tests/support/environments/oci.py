@@ -121,11 +121,11 @@ def image(
     return {"manifest.json": json.dumps(manifest).encode(), names[0]: encoded, names[1]: content}
 
 
-def with_layer(image: dict[str, bytes], content: bytes) -> dict[str, bytes]:
-    """Return the image with one more layer on top."""
+def with_layer(image: dict[str, bytes], content: bytes, unpacked: bytes = b"") -> dict[str, bytes]:
+    """Return the image with one more layer on top. If that is compressed, `unpacked` gives it its ID."""
     (entry,) = json.loads(image["manifest.json"])
     about = json.loads(image[entry["Config"]])
-    about["rootfs"]["diff_ids"].append(f"sha256:{_sha(content)}")
+    about["rootfs"]["diff_ids"].append(f"sha256:{_sha(unpacked or content)}")
     about["history"].append({})
     encoded = json.dumps(about, sort_keys=True).encode()
     names = [f"blobs/sha256/{_sha(data)}" for data in (encoded, content)]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+from colla.model.manifest import ChunkId
 from colla.node.objects import ObjectStore, StoredObject
+from colla.node.objects.transfer import ChunkRequest
 
 
 async def put_bytes(store: ObjectStore, data: bytes) -> StoredObject:
@@ -14,3 +16,8 @@ async def put_bytes(store: ObjectStore, data: bytes) -> StoredObject:
         path = Path(directory) / "bytes"
         path.write_bytes(data)
         return await store.put(path)
+
+
+async def permit_all(request: ChunkRequest) -> tuple[ChunkId, ...]:
+    """Authorize every chunk of a request."""
+    return request.chunks

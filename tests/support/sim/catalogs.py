@@ -34,4 +34,4 @@ def make_editor(records: RecordsView, membership: MembershipView) -> CatalogEdit
     """Return the editor of a new catalog, in a group without object names in which every protocol is used."""
     catalog = ServiceCatalog(records, membership, NO_QUARANTINE, lambda protocol: False)
     signer: Any = AnonymousSigner()
-    return CatalogEditor(catalog, membership, lambda service: (), signer)
+    return CatalogEditor(catalog, membership, lambda service: (), signer, list)

@@ -159,12 +159,19 @@ SKIPPABLE_FRAME = b"\x50\x2a\x4d\x18" + bytes(4)
 def test_engine_gets_a_zstd_layer_decompressed(tmp_path):
     unpadded = tar(file("a", 1000))[:1512]
     frames = zstd.compress(unpadded[:100]) + SKIPPABLE_FRAME + zstd.compress(unpadded[100:])
-    image = read_image(oci.write_directory(tmp_path, oci.with_layer(oci.image(["sh"]), frames)))
+    image = read_image(oci.write_directory(tmp_path, oci.with_layer(oci.image(["sh"]), frames, unpadded)))
     output = io.BytesIO()
     image.write_archive(output)
     output.seek(0)
     with tarfile.open(fileobj=output) as archive:
         assert archive.extractfile(image.files[-1]).read() == unpadded
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_an_image_cannot_claim_a_layer_of_the_engine_by_its_id(tmp_path, pack):
+    files = oci.with_layer(oci.image(["sh"]), pack(tar(file("own"))), tar(file("another-members")))
+    with pytest.raises(EnvironmentCallError, match="not those that its configuration lists"):
+        read_image(oci.write_directory(tmp_path, files)).write_archive(io.BytesIO())
 
 
 def changed(data: bytes, at: int, text: bytes) -> bytes:

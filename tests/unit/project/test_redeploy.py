@@ -428,17 +428,11 @@ def test_env_command_refuses(shop: DeployedProject, request_: ChangeVariablesReq
     assert raised.value.code == code
 
 
-@pytest.mark.parametrize("source", ["flag", "file", "earlier flag"])
-def test_allowed_nodes_of_a_static_site_are_refused_before_the_upload(
-    shop: DeployedProject, source: str
-) -> None:
-    if source == "earlier flag":
-        shop.deploy(runs_on=("mine",))
-    (shop.directory / "colla.toml").write_text('runs_on = ["mine"]' if source == "file" else "")
-    options = DeployOptions(environment="static", runs_on=("mine",) if source == "flag" else ())
-    with pytest.raises(CollaError, match="every member and guest"):
-        plan_redeploy(shop.directory, options, shop.service)
-    assert plan_redeploy(shop.directory, replace(options, runs_on=("any",)), shop.service).runs_on == ("any",)
+def test_a_static_site_has_allowed_nodes_like_a_program(shop: DeployedProject) -> None:
+    shop.deploy(runs_on=("mine",))
+    shop.deploy(environment="static")
+    assert shop.service.specification.environment == "static"
+    assert not shop.service.specification.runs_on.allows_any
 
 
 def test_a_program_becomes_a_static_site_once_its_restriction_is_dropped(shop: DeployedProject) -> None:

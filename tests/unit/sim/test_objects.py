@@ -36,6 +36,9 @@ class ObjectHost:
         self.objects = SimObjectStore(world, network, self.disk, self, hosts.get, self.on_event)
         hosts[self.node] = self
 
+    def may_send_object(self, peer: NodeId, wanted: object) -> bool:
+        return True
+
     def on_event(self, event: CoreEvent) -> None:
         """Record progress events in `progress` and all other events in `heard`."""
         if isinstance(event, FetchProgressed):

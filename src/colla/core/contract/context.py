@@ -13,9 +13,16 @@ from msgspec.structs import replace
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.roles import Role
+from colla.core.contract.roles import Permission, Role
 from colla.core.contract.time import Instant
-from colla.core.contract.views import CatalogView, MembershipView, NodeIdentity, PresenceView, RecordsView
+from colla.core.contract.views import (
+    CatalogView,
+    MembershipView,
+    NodeIdentity,
+    NodeInfo,
+    PresenceView,
+    RecordsView,
+)
 from colla.model.contribution import (
     HOST_ROOT_ISOLATION,
     PORT_25_LABEL,
@@ -28,8 +35,10 @@ from colla.model.errors import CollaError
 from colla.model.formats import OLDEST_PEER_PROTOCOL_VERSION
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.object_scope import SCOPES_PROTOCOL, SHARED, ObjectScope, find_service
 from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.runtimes import InstalledRuntimes
+from colla.model.service import Service
 from colla.model.volume import VolumeBallot
 
 FLUSH_TOLERANCE = 1.5
@@ -358,13 +367,46 @@ class Context:
             return self.own.known_sites.get(node, "")
         return self.site_of(node)
 
-    def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
-        """Return the online nodes that offer storage, best first, for this object (a file or directory).
+    def ignores_scopes(self, node: NodeId) -> bool:
+        """Return whether the node may be so old that it gives its copies of objects to whoever asks."""
+        return self.find_shared_protocol(node) < SCOPES_PROTOCOL
+
+    def list_nodes_without_scopes(self) -> list[NodeInfo]:
+        """Return the nodes, online or not, that ignore scopes and whose role lets them run services."""
+        return [
+            node
+            for node in self.membership.nodes()
+            if self.ignores_scopes(node.id)
+            and (role := self.membership.role_of(node.id))
+            and role.has_permission(Permission.OFFER)
+        ]
+
+    def may_hold_files(self, service: Service, node: NodeId) -> bool:
+        """Return whether the node, online or not, may store and read the service's deployed files."""
+        role = self.membership.role_of(node)
+        return (
+            role is not None
+            and role.has_permission(Permission.OFFER)
+            and service.allows_node(node, self.membership.owner_of(node))
+            and not (service.confines_files and self.ignores_scopes(node))
+        )
+
+    def repositories_for(self, object_id: ObjectId, scope: ObjectScope = SHARED) -> list[NodeId]:
+        """Return the online nodes that offer storage and may hold this object for `scope`, best first."""
+        if (service := find_service(scope)) is None:
+            return self.rank_repositories(object_id, None)
+        known = self.catalog.service(service)
+        return self.rank_repositories(object_id, known) if known else []
+
+    def rank_repositories(self, object_id: ObjectId, service: Service | None) -> list[NodeId]:
+        """Return the online nodes that offer storage, best first, for an object or the files of `service`.
 
         The ranking is by rendezvous hash, so all nodes agree on it. Nodes of distinct sites and members come
         first, so that the copies do not all depend on one place or one person.
         """
         ranked = rank_nodes_by_hash(object_id, self.presence.nodes_with_agent(AgentKind.REPOSITORY))
+        if service is not None:
+            ranked = [node for node in ranked if self.may_hold_files(service, node)]
         return spread_nodes(spread_nodes(ranked, self.membership.owner_of), self.site_of)
 
     def find_share_holder(self, service: ServiceId, creator: MemberId) -> MemberId:

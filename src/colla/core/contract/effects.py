@@ -14,6 +14,7 @@ import msgspec
 
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.object_scope import SHARED, ObjectScope
 from colla.model.record import SignedRecord
 from colla.model.service import SecretText, SignedSpecification
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
@@ -157,12 +158,15 @@ class FetchObject(Effect, frozen=True):
     """Asks the runtime to download an object (an immutable file or directory) to this node's disk.
 
     `holders` are the nodes to download it from. The outcome is an `ObjectFetched` or `FetchFailed` event with
-    the same `id`.
+    the same `id`. The copy is for `scope`. Chunks that are here for other scopes are downloaded again, unless
+    those are among `reusable`.
     """
 
     id: int
     object: ObjectId
     holders: tuple[NodeId, ...]
+    scope: ObjectScope = SHARED
+    reusable: tuple[ObjectScope, ...] = ()
 
 
 class ForgetObject(Effect, frozen=True):

@@ -14,6 +14,7 @@ from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.failures import FailureCode
 from colla.model.findings import AlertFinding, Finding
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.object_scope import SHARED, ObjectScope
 from colla.model.pod_health import PodHealth
 from colla.model.record import TOPIC_CATALOG
 from colla.model.runtimes import InstalledRuntimes
@@ -408,6 +409,8 @@ class ObjectFetched(EffectOutcome, frozen=True):
 
     object: ObjectId
     size_bytes: int = 0
+    scopes: tuple[ObjectScope, ...] = (SHARED,)
+    """All scopes that the copy has now."""
 
 
 class FetchProgressed(EffectOutcome, frozen=True):
@@ -451,6 +454,8 @@ class ObjectStored(CoreEvent, frozen=True):
     object: ObjectId
     size_bytes: int
     is_own: bool = True
+    scopes: tuple[ObjectScope, ...] = (SHARED,)
+    """All scopes that the copy has now. The event also reports a change of them."""
 
 
 class ObjectCorrupted(CoreEvent, frozen=True):

@@ -3,6 +3,8 @@
 names            the mapping from paths to objects
 service_objects  keys, quotas and cleanup for the objects that services store
 copies           placing, counting, repairing and garbage-collecting copies
+references       which objects are in use, and by what
+access           who may read and store a copy
 repository       the agent that stores copies on this node and checks their number
 requests         handlers for requests from the local API
 """

@@ -1,13 +1,13 @@
 """Replication of objects: the local inventory, and placing, counting, repairing and deleting copies.
 
 A few repository agents store each object. They are chosen by rendezvous hashing, preferring nodes of distinct
-sites and members.
+sites and members. Copies are counted and placed for each scope of an object separately.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -32,14 +32,23 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresenceChange
 from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
+from colla.model.object_scope import SHARED, UNSCOPED, ObjectScope, ScopedObject, covers
 
 PLACEMENTS_MAX = 256
 REASONS_MAX = 8
 REASON_CHARS_MAX = 200
 QUEUE_MAX = 1024
 
-ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
-"""Maps each object to the nodes that store it, including this node."""
+ObjectHolders: TypeAlias = dict[ScopedObject, tuple[NodeId, ...]]
+"""Maps each object to the nodes that store it for that scope, including this node."""
+
+
+def merge_holders(holders: ObjectHolders) -> dict[ObjectId, tuple[NodeId, ...]]:
+    """Return the nodes that store each object for any of the counted scopes."""
+    merged: dict[ObjectId, tuple[NodeId, ...]] = {}
+    for wanted, nodes in holders.items():
+        merged[wanted.object] = tuple(dict.fromkeys((*merged.get(wanted.object, ()), *nodes)))
+    return merged
 
 
 class CopyRefusal(enum.Enum):
@@ -61,6 +70,11 @@ class StoreCopyRequest(PeerMessage, frozen=True, tag="copy?"):
     holders: tuple[NodeId, ...]
     nonce: int
     service: ServiceId | None = None
+    scope: ObjectScope = UNSCOPED
+
+    @property
+    def wanted(self) -> ScopedObject:
+        return ScopedObject(self.object, self.scope)
 
 
 class StoreCopyResponse(PeerMessage, frozen=True, tag="copy!"):
@@ -81,17 +95,19 @@ class CopyProgress(PeerMessage, frozen=True, tag="copy.."):
 
 
 class CopyQuery(PeerMessage, frozen=True, tag="held?"):
-    """Asks a node which of these objects it stores."""
+    """Asks a node which of these objects it stores: each for its entry in `scopes`, or else for any."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
+    scopes: tuple[ObjectScope, ...] = ()
 
 
 class CopyQueryResponse(PeerMessage, frozen=True, tag="held!"):
-    """Lists the objects of a `CopyQuery` that the sender stores."""
+    """Lists the objects of a `CopyQuery` that the sender stores. Protocol 19 sends no `scopes`."""
 
     objects: tuple[ObjectId, ...]
     nonce: int
+    scopes: tuple[ObjectScope, ...] = ()
 
 
 class CopyProgressDue(Timer, frozen=True):
@@ -136,6 +152,7 @@ class LocalObjects:
 
     Args:
         volume_bytes: Returns the bytes that volume replicas use of the same contributed disk space.
+        scopes: The scopes of the objects in `stored`. Those without an entry are `UNSCOPED`.
     """
 
     def __init__(
@@ -144,8 +161,10 @@ class LocalObjects:
         remnants: Iterable[ObjectId] = (),
         *,
         volume_bytes: Callable[[], int],
+        scopes: Mapping[ObjectId, tuple[ObjectScope, ...]] | None = None,
     ) -> None:
         self._sizes: dict[ObjectId, int] = dict(stored)
+        self._scopes = {held: (scopes or {}).get(held, (UNSCOPED,)) for held in self._sizes}
         self._volume_bytes = volume_bytes
         self.backup_bytes = 0
         """The bytes that other members' backups use of the contributed disk space."""
@@ -155,6 +174,14 @@ class LocalObjects:
     def holds(self, wanted: ObjectId) -> bool:
         """Return whether the complete object is on this node's disk."""
         return wanted in self._sizes
+
+    def holds_for(self, wanted: ObjectId, scope: ObjectScope) -> bool:
+        """Return whether the complete object is on this node's disk, and may be used for `scope`."""
+        return covers(self.get_scopes(wanted), scope)
+
+    def get_scopes(self, object_id: ObjectId) -> tuple[ObjectScope, ...]:
+        """Return the scopes of a complete local object, or none if there is no such object."""
+        return self._scopes.get(object_id, ())
 
     def get_size_bytes(self, object_id: ObjectId) -> int:
         """Return the real size of a complete local object, or 0 if there is none."""
@@ -202,18 +229,32 @@ class LocalObjects:
         return object_id not in self._own
 
     @handles(ObjectFetched)
-    def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    def on_fetched(
+        self,
+        request: int,
+        object_id: ObjectId,
+        size_bytes: int,
+        scopes: tuple[ObjectScope, ...],
+        now: Instant,
+    ) -> None:
         """Record a fetched object as stored for the group."""
-        self.add(object_id, size_bytes)
+        self.add(object_id, size_bytes, scopes)
 
     @handles(ObjectStored)
-    def on_stored(self, object_id: ObjectId, size_bytes: int, is_own: bool, now: Instant) -> None:
+    def on_stored(
+        self,
+        object_id: ObjectId,
+        size_bytes: int,
+        is_own: bool,
+        scopes: tuple[ObjectScope, ...],
+        now: Instant,
+    ) -> None:
         """Record an object that this node put or downloaded.
 
         If it is new here and a local user's, it does not count against the disk space offered to the group
         until the group relies on this copy.
         """
-        self.add(object_id, size_bytes, own=is_own)
+        self.add(object_id, size_bytes, scopes, own=is_own)
 
     @handles(ObjectForgotten)
     def on_forgotten(self, request: int, object_id: ObjectId, now: Instant) -> None:
@@ -236,7 +277,14 @@ class LocalObjects:
         if not self.holds(object_id):
             self.mark_partial(object_id)
 
-    def add(self, object_id: ObjectId, size_bytes: int, *, own: bool = False) -> None:
+    def add(
+        self,
+        object_id: ObjectId,
+        size_bytes: int,
+        scopes: tuple[ObjectScope, ...] = (SHARED,),
+        *,
+        own: bool = False,
+    ) -> None:
         """Record that a complete object is on this node's disk.
 
         Args:
@@ -248,6 +296,7 @@ class LocalObjects:
         elif object_id not in self._sizes:
             self._own[object_id] = None
         self._remnants.pop(object_id, None)
+        self._scopes[object_id] = scopes
         self._sizes[object_id] = max(size_bytes, self._sizes.get(object_id, 0))
 
     def remove(self, object_id: ObjectId) -> None:
@@ -255,10 +304,12 @@ class LocalObjects:
         self._own.pop(object_id, None)
         self._remnants.pop(object_id, None)
         self._sizes.pop(object_id, None)
+        self._scopes.pop(object_id, None)
 
     def mark_partial(self, object_id: ObjectId) -> None:
         """Record that at most a part of the object is on disk."""
         self._sizes.pop(object_id, None)
+        self._scopes.pop(object_id, None)
         self._remnants[object_id] = None
 
 
@@ -306,6 +357,7 @@ class CopyPlacer:
         on_done: Callable[[CopyPlacementResult], None],
         now: Instant,
         service: ServiceId | None = None,
+        scope: ObjectScope = SHARED,
     ) -> None:
         """Ask other nodes to store an object, until `wanted` nodes have a copy or no candidate is left.
 
@@ -317,6 +369,7 @@ class CopyPlacer:
                 many objects are being copied already.
             service: The service that wrote the object, if any, which decides whose share of the disk is
                 charged.
+            scope: For whom the copies are.
         """
         nonce = self._outbox.new_id()
         placement = _CopyPlacement(
@@ -330,6 +383,7 @@ class CopyPlacer:
             )
             return
         placement.service = service
+        placement.scope = scope
         self._open[nonce] = placement
         self._advance(nonce, now)
 
@@ -342,6 +396,13 @@ class CopyPlacer:
                     len(placement.holders), placement.wanted, placement.size_bytes, done
                 )
         return None
+
+    def is_asking(self, node: NodeId, wanted: ScopedObject) -> bool:
+        """Return whether this node is waiting for `node` to store a copy of the object for that scope."""
+        return any(
+            (placement.object, placement.scope) == wanted and node in placement.pending
+            for placement in self._open.values()
+        )
 
     def pending_objects(self) -> tuple[ObjectId, ...]:
         """Return the objects that other nodes are currently being asked to store, sorted."""
@@ -458,7 +519,10 @@ class CopyPlacer:
         """Send a `StoreCopyRequest`, which is idempotent."""
         sources = tuple(dict.fromkeys((*placement.sources, *placement.holders)))
         self._outbox.send(
-            node, StoreCopyRequest(placement.object, placement.size_bytes, sources, nonce, placement.service)
+            node,
+            StoreCopyRequest(
+                placement.object, placement.size_bytes, sources, nonce, placement.service, placement.scope
+            ),
         )
 
     def _schedule_retry(self, nonce: int, placement: _CopyPlacement, now: Instant) -> None:
@@ -513,6 +577,7 @@ class _CopyPlacement(msgspec.Struct):
     on_done: Callable[[CopyPlacementResult], None]
     round: int = 0
     service: ServiceId | None = None
+    scope: ObjectScope = SHARED
     offline: list[NodeId] = []
     """Nodes that had a request or a copy and are now offline."""
 
@@ -528,8 +593,8 @@ class _PendingCopyRequest(msgspec.Struct):
 class CopyCounter:
     """Finds out which nodes store given objects, by asking the nodes that should store them.
 
-    `ranked` returns the online storage nodes in their order of preference for an object (by rendezvous
-    hashing). A count asks the first few of them once, and ends when all have responded or after
+    `ranked` returns the online storage nodes in their order of preference for an object and a scope (by
+    rendezvous hashing). A count asks the first few of them once, and ends when all have responded or after
     `query_timeout_s`.
 
     Invariants: a count ends exactly once, only this node and the queried nodes are counted, and no queries
@@ -542,7 +607,7 @@ class CopyCounter:
         config: CopiesConfig,
         outbox: Outbox,
         local_objects: LocalObjects,
-        ranked: Callable[[ObjectId], list[NodeId]],
+        ranked: Callable[[ObjectId, ObjectScope], list[NodeId]],
     ) -> None:
         self._me = me
         self._config = config
@@ -552,7 +617,7 @@ class CopyCounter:
         self._open: dict[int, _PendingCount] = {}
 
     def begin(
-        self, objects: Sequence[ObjectId], on_done: Callable[[ObjectHolders, Instant], None], now: Instant
+        self, objects: Sequence[ScopedObject], on_done: Callable[[ObjectHolders, Instant], None], now: Instant
     ) -> None:
         """Start finding the nodes that store each of `objects`, and pass the result to `on_done`.
 
@@ -561,7 +626,7 @@ class CopyCounter:
         """
         nonce = self._outbox.new_id()
         count = _PendingCount(
-            {object_id: [self._me] if self._local_objects.holds(object_id) else [] for object_id in objects},
+            {wanted: [self._me] if self._local_objects.holds_for(*wanted) else [] for wanted in objects},
             on_done,
             {},
         )
@@ -579,8 +644,14 @@ class CopyCounter:
         count = self._open.get(response.nonce)
         if count is None or peer not in count.pending_responses:
             return
-        for object_id in response.objects[: self._config.objects_per_query_max]:
-            holders = count.holders.get(object_id)
+        objects = response.objects[: self._config.objects_per_query_max]
+        if response.scopes:
+            held = list(map(ScopedObject, objects, response.scopes, strict=False))
+        else:
+            listed = dict.fromkeys(objects)
+            held = [wanted for wanted in count.holders if wanted.object in listed]
+        for wanted in held:
+            holders = count.holders.get(wanted)
             if holders is not None and peer not in holders:
                 holders.append(peer)
         count.pending_responses[peer] -= 1
@@ -599,29 +670,28 @@ class CopyCounter:
             self._finish(timer.nonce, now)
 
     def _send_requests(self, nonce: int, count: _PendingCount) -> None:
-        queries: dict[NodeId, list[ObjectId]] = {}
+        queries: dict[NodeId, list[ScopedObject]] = {}
         asked_max = self._config.copies + self._config.extra_asked
-        for object_id in count.holders:
-            for node in self.ranked(object_id)[:asked_max]:
+        for wanted in count.holders:
+            for node in self.ranked(*wanted)[:asked_max]:
                 if node != self._me:
-                    queries.setdefault(node, []).append(object_id)
+                    queries.setdefault(node, []).append(wanted)
         step = self._config.objects_per_query_max
         for node, objects in queries.items():
             for first in range(0, len(objects), step):
-                self._outbox.send(
-                    node, CopyQuery(tuple(objects[first : first + step]), nonce), unbarriered=True
-                )
+                ids, scopes = zip(*objects[first : first + step], strict=True)
+                self._outbox.send(node, CopyQuery(ids, nonce, scopes), unbarriered=True)
                 count.pending_responses[node] = count.pending_responses.get(node, 0) + 1
 
     def _finish(self, nonce: int, now: Instant) -> None:
         count = self._open.pop(nonce)
-        count.on_done({object_id: tuple(holders) for object_id, holders in count.holders.items()}, now)
+        count.on_done({wanted: tuple(holders) for wanted, holders in count.holders.items()}, now)
 
 
 class _PendingCount(msgspec.Struct):
     """An open count, with the number of outstanding responses per node."""
 
-    holders: dict[ObjectId, list[NodeId]]
+    holders: dict[ScopedObject, list[NodeId]]
     on_done: Callable[[ObjectHolders, Instant], None]
     pending_responses: dict[NodeId, int]
 
@@ -659,23 +729,25 @@ class CopyReceiver:
         self._outbox = outbox
         self._local_objects = local_objects
         self._limit_bytes = limit_bytes
-        self._queue: dict[ObjectId, _PendingFetch] = {}
+        self._queue: dict[ScopedObject, _PendingFetch] = {}
         self._fetching: dict[int, _PendingFetch] = {}
         self._progress_timer_set = False
 
-    def on_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
+    def on_request(
+        self, peer: NodeId, request: StoreCopyRequest, now: Instant, reusable: tuple[ObjectScope, ...] = ()
+    ) -> None:
         """Handle `peer`'s request to store a copy of an object, within the disk space offered to the group.
 
         If the object is already here, the response is immediate. Otherwise a fetch is queued, or the request
         joins one that is under way, and the response follows when it ends. The request is rejected if the
-        space or the queue is full.
+        space or the queue is full. `FetchObject` describes `reusable`.
         """
-        if self._local_objects.holds(request.object):
+        if self._local_objects.holds_for(*request.wanted):
             stored = self._local_objects.claim_for_group(request.object, self._limit_bytes())
             reason = "" if stored else CopyRefusal.DISK_FULL.value
             self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, stored, reason))
             return
-        fetch = self._find(request.object)
+        fetch = self._find(request.wanted)
         if fetch is not None:
             if len(fetch.requesters) < QUEUE_MAX and (peer, request.nonce) not in fetch.requesters:
                 fetch.requesters.append((peer, request.nonce))
@@ -685,15 +757,15 @@ class CopyReceiver:
             self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, refusal.value))
             return
         holders = request.holders if peer in request.holders else (*request.holders, peer)
-        self._queue[request.object] = _PendingFetch(
-            request.object, request.size_bytes, holders, [(peer, request.nonce)]
+        self._queue[request.wanted] = _PendingFetch(
+            request.object, request.scope, reusable, request.size_bytes, holders, [(peer, request.nonce)]
         )
         self._schedule_progress(now)
         self._start_fetches()
 
     def pending_objects(self) -> tuple[ObjectId, ...]:
         """Return the objects that are queued or being fetched, sorted."""
-        return tuple(sorted([*self._queue, *(fetch.object for fetch in self._fetching.values())]))
+        return tuple(sorted(fetch.object for fetch in (*self._queue.values(), *self._fetching.values())))
 
     @handles(CopyProgressDue)
     def on_timer(self, timer: CopyProgressDue, late_s: float, now: Instant) -> None:
@@ -721,16 +793,19 @@ class CopyReceiver:
             )
         self._start_fetches()
 
-    def _find(self, object_id: ObjectId) -> _PendingFetch | None:
+    def _find(self, wanted: ScopedObject) -> _PendingFetch | None:
         for fetch in self._fetching.values():
-            if fetch.object == object_id:
+            if (fetch.object, fetch.scope) == wanted:
                 return fetch
-        return self._queue.get(object_id)
+        return self._queue.get(wanted)
 
     def _rejection_reason(self, request: StoreCopyRequest) -> CopyRefusal | None:
         reserved_bytes = sum(w.size_bytes for w in self._fetching.values())
         reserved_bytes += sum(w.size_bytes for w in self._queue.values())
-        if request.size_bytes + reserved_bytes + self._local_objects.bytes_given() > self._limit_bytes():
+        # A further scope of a copy takes no space.
+        counted_bytes = self._local_objects.contributed_objects().get(request.object, 0)
+        reserved_bytes += max(0, request.size_bytes - counted_bytes)
+        if reserved_bytes + self._local_objects.bytes_given() > self._limit_bytes():
             return CopyRefusal.DISK_FULL
         if len(self._queue) >= QUEUE_MAX:
             return CopyRefusal.QUEUE_FULL
@@ -746,13 +821,15 @@ class CopyReceiver:
             fetch = self._queue.pop(next(iter(self._queue)))
             request = self._outbox.new_id(self._on_fetch_event)
             self._fetching[request] = fetch
-            self._outbox.put(FetchObject(request, fetch.object, fetch.holders))
+            self._outbox.put(FetchObject(request, fetch.object, fetch.holders, fetch.scope, fetch.reusable))
 
 
 class _PendingFetch(msgspec.Struct):
     """An object that other nodes requested this node to store."""
 
     object: ObjectId
+    scope: ObjectScope
+    reusable: tuple[ObjectScope, ...]
     size_bytes: int
     holders: tuple[NodeId, ...]
     requesters: list[tuple[NodeId, int]]
@@ -777,10 +854,11 @@ class CopyRepair:
     - An incomplete copy: the rest is fetched if this node should store the object or there are too few
       copies.
 
-    The files of services are exempt from both kinds of deletion.
+    The files of services are exempt from both kinds of deletion. A node that may no longer hold them deletes
+    them as soon as the preferred nodes all have a copy.
 
-    Invariants: at most `repairs_at_once` repairs are open, one per object. A copy is deleted only while
-    enough other nodes report copies that the same rules make them keep.
+    Invariants: at most `repairs_at_once` repairs are open, one per object and scope. A copy is deleted only
+    while enough other nodes report copies that the same rules make them keep.
     """
 
     def __init__(
@@ -799,9 +877,9 @@ class CopyRepair:
         self._local_objects = local_objects
         self._placer = placer
         self._excess_bytes = excess_bytes
-        self._under_replicated_since_s: dict[ObjectId, float] = {}
-        self._surplus_since_s: dict[ObjectId, float] = {}
-        self._repairing: dict[ObjectId, None] = {}
+        self._under_replicated_since_s: dict[ScopedObject, float] = {}
+        self._surplus_since_s: dict[ScopedObject, float] = {}
+        self._repairing: dict[ScopedObject, None] = {}
         self._budget_bytes = config.repair_burst_bytes
         self._budget_at_s = float("-inf")
         self._cursor: ObjectId = ObjectId(b"")
@@ -825,7 +903,7 @@ class CopyRepair:
             ]
         )
         for since in (self._under_replicated_since_s, self._surplus_since_s):
-            for gone in [object_id for object_id in since if object_id not in local]:
+            for gone in [counted for counted in since if counted.object not in local]:
                 del since[gone]
         if len(local) <= self._config.objects_counted_max:
             return local
@@ -836,7 +914,7 @@ class CopyRepair:
         self._cursor = chosen[-1]
         return chosen
 
-    def reconcile(self, counted: Sequence[ObjectCopyCount], now: Instant) -> list[ObjectId]:
+    def reconcile(self, counted: Sequence[ObjectCopyCount], now: Instant) -> list[ScopedObject]:
         """Act on a count of the copies of this node's objects, starting with those that have the fewest.
 
         Objects with too few copies are copied to more nodes. Local copies that are surplus, or that exceed
@@ -847,6 +925,9 @@ class CopyRepair:
             The incomplete local objects that the caller should fetch completely.
         """
         to_heal = []
+        still_needed = {count.object: None for count in counted if not self._is_handed_over(count)}
+        for object_id in dict.fromkeys(count.object for count in counted if count.object not in still_needed):
+            self._outbox.put(ForgetObject(self._outbox.new_id(), object_id))
         excess_bytes = self._excess_bytes()
         for local_copy in sorted(
             counted, key=lambda copy_count: (len(copy_count.holders), copy_count.object)
@@ -862,12 +943,18 @@ class CopyRepair:
             if self._is_surplus(local_copy):
                 self._drop_surplus(local_copy, now)
                 continue
-            self._surplus_since_s.pop(local_copy.object, None)
+            self._surplus_since_s.pop(local_copy.wanted, None)
             if self._local_objects.holds(local_copy.object):
                 self._replicate(local_copy, now)
             elif self._me in local_copy.ranked and self._should_complete(local_copy):
-                to_heal.append(local_copy.object)
+                to_heal.append(local_copy.wanted)
         return to_heal
+
+    def _is_handed_over(self, copy_count: ObjectCopyCount) -> bool:
+        """Return whether this node may not hold the copy, and enough of the nodes that may have one."""
+        wanted = max(1, min(self._config.copies, len(copy_count.ranked)))
+        held = sum(node in copy_count.ranked for node in copy_count.holders)
+        return copy_count.is_disallowed and held >= wanted
 
     def _should_complete(self, copy_count: ObjectCopyCount) -> bool:
         """Return whether the partial local copy should be completed."""
@@ -883,11 +970,11 @@ class CopyRepair:
         return all_do and self._me not in preferred and not copy_count.in_use
 
     def _drop_surplus(self, copy_count: ObjectCopyCount, now: Instant) -> None:
-        self._under_replicated_since_s.pop(copy_count.object, None)
-        since_s = self._surplus_since_s.setdefault(copy_count.object, now.boot_s)
+        self._under_replicated_since_s.pop(copy_count.wanted, None)
+        since_s = self._surplus_since_s.setdefault(copy_count.wanted, now.boot_s)
         if now.boot_s - since_s >= self._config.surplus_kept_s:
             # The object may be in use, so it is counted until it is actually deleted.
-            self._surplus_since_s[copy_count.object] = now.boot_s
+            self._surplus_since_s[copy_count.wanted] = now.boot_s
             self._outbox.put(ForgetObject(self._outbox.new_id(), copy_count.object))
 
     def _evict(self, copy_count: ObjectCopyCount, now: Instant) -> None:
@@ -897,7 +984,7 @@ class CopyRepair:
         before = sum(node in copy_count.holders for node in copy_count.ranked[:place])
         if before >= self._config.urgent_copies or len(others) >= self._config.copies:
             self._outbox.put(ForgetObject(self._outbox.new_id(), copy_count.object))
-        elif copy_count.object not in self._repairing and len(self._repairing) < self._config.repairs_at_once:
+        elif copy_count.wanted not in self._repairing and len(self._repairing) < self._config.repairs_at_once:
             candidates = [
                 node for node in copy_count.ranked if node not in copy_count.holders and node != self._me
             ]
@@ -913,10 +1000,10 @@ class CopyRepair:
             wanted = len(holders) + 1
             candidates = list(copy_count.at_other_sites)
         if len(holders) >= wanted or (holders and holders[0] != self._me):
-            self._under_replicated_since_s.pop(copy_count.object, None)
+            self._under_replicated_since_s.pop(copy_count.wanted, None)
             return
-        since_s = self._under_replicated_since_s.setdefault(copy_count.object, now.boot_s)
-        if copy_count.object in self._repairing or len(self._repairing) >= self._config.repairs_at_once:
+        since_s = self._under_replicated_since_s.setdefault(copy_count.wanted, now.boot_s)
+        if copy_count.wanted in self._repairing or len(self._repairing) >= self._config.repairs_at_once:
             return
         missing = wanted - len(holders)
         if len(holders) >= min(self._config.urgent_copies, len(copy_count.ranked)):
@@ -940,7 +1027,7 @@ class CopyRepair:
         now: Instant,
     ) -> None:
         """Start a placement. The next count detects copies that are still missing."""
-        self._repairing[copy_count.object] = None
+        self._repairing[copy_count.wanted] = None
         self._placer.begin(
             copy_count.object,
             copy_count.size_bytes,
@@ -948,12 +1035,10 @@ class CopyRepair:
             candidates,
             holders,
             sources,
-            self._on_placed,
+            lambda placed: self._repairing.pop(copy_count.wanted),
             now,
+            scope=copy_count.scope,
         )
-
-    def _on_placed(self, placed: CopyPlacementResult) -> None:
-        del self._repairing[placed.object]
 
     def _take_budget(self, size_bytes: int, now: Instant) -> bool:
         """Charge a token bucket for non-urgent repairs.
@@ -978,6 +1063,7 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
     `ranked` are the online storage nodes in order of preference, and `holders` are those with a copy.
     `exceeds_share` means that the local copy exceeds its member's share of this node's disk.
     If all `holders` are at one site, `at_other_sites` are the `ranked` nodes elsewhere.
+    `is_disallowed` means that this node may not hold the object for `scope`.
     """
 
     object: ObjectId
@@ -987,6 +1073,12 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
     in_use: bool
     exceeds_share: bool = False
     at_other_sites: tuple[NodeId, ...] = ()
+    scope: ObjectScope = SHARED
+    is_disallowed: bool = False
+
+    @property
+    def wanted(self) -> ScopedObject:
+        return ScopedObject(self.object, self.scope)
 
 
 class ObjectGarbageCollector:

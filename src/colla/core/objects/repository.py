@@ -11,7 +11,7 @@ uploaded before any was known or all lost it, is thus offered to them by any nod
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -32,7 +32,7 @@ from colla.core.contract.events import (
     SnapshotUsage,
 )
 from colla.core.contract.time import Instant
-from colla.core.contract.views import CatalogView, MembershipView, RecordsView
+from colla.core.objects.access import ObjectAccess
 from colla.core.objects.copies import (
     CopyCheckDue,
     CopyCounter,
@@ -47,15 +47,13 @@ from colla.core.objects.copies import (
     ObjectHolders,
     StoreCopyRequest,
     StoreCopyResponse,
+    merge_holders,
 )
-from colla.core.objects.names import ObjectNames
-from colla.core.services.authority import authorized_records
-from colla.core.services.catalog_records import KIND_SPEC, decode_spec
+from colla.core.objects.references import ObjectReferences
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
-from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP, RecordKey
-from colla.model.service import SignedSpecification
+from colla.model.object_scope import UNSCOPED, ObjectScope, ScopedObject
 
 LISTED_NAMES_MAX = 3
 """The most nodes, services or files that one message lists."""
@@ -78,7 +76,9 @@ class RepositoryAgent:
         counter: CopyCounter,
         garbage_collector: ObjectGarbageCollector,
         shares: DiskShares,
+        access: ObjectAccess,
     ) -> None:
+        self._access = access
         self._shares = shares
         self._context = context
         self._config = context.config.copies
@@ -165,18 +165,20 @@ class RepositoryAgent:
     def on_store_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
         """Handle the request of `peer` to store a copy of an object on this node.
 
-        It is rejected if this node stores no objects for the group and does not have this one already, or if
-        it would exceed one member's share of the disk here. Otherwise `CopyReceiver` checks the free space,
-        fetches the object and responds.
+        It is rejected if this node stores no objects for the group and does not have this one already, if it
+        would exceed one member's share of the disk here, or if `ObjectAccess` objects. Otherwise
+        `CopyReceiver` checks the free space, fetches the object and responds.
         """
         self._garbage_collector.touch(request.object, now)
         carries = self._context.own.contribution.has_agent(AgentKind.REPOSITORY)
         if not (carries or self._local_objects.holds(request.object)):
             reason = "this node's owner does not store objects for other members"
+        elif not self._access.may_accept(peer, request.wanted):
+            reason = "this node may not store these files"
         elif not self._shares.grant(peer, request.object, request.size_bytes, request.service):
             reason = "it exceeds one member's share of this node's disk"
         else:
-            self.receiver.on_request(peer, request, now)
+            self.receiver.on_request(peer, request, now, self._access.list_reusable(peer))
             self._shares.release_unused(self.receiver.pending_objects())
             return
         self._context.outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, reason))
@@ -191,8 +193,18 @@ class RepositoryAgent:
         asked = query.objects[: self._config.objects_per_query_max]
         for object_id in asked:
             self._garbage_collector.touch(object_id, now)
-        held = tuple(object_id for object_id in asked if self._local_objects.holds(object_id))
-        self._context.outbox.send(peer, CopyQueryResponse(held, query.nonce), unbarriered=True)
+        if query.scopes:
+            held = [
+                found
+                for found in map(ScopedObject, asked, query.scopes, strict=False)
+                if self._local_objects.holds_for(*found)
+            ]
+            response = CopyQueryResponse(
+                tuple(found.object for found in held), query.nonce, tuple(found.scope for found in held)
+            )
+        else:
+            response = CopyQueryResponse(tuple(filter(self._local_objects.holds, asked)), query.nonce)
+        self._context.outbox.send(peer, response, unbarriered=True)
 
     @handles(CopyCheckDue)
     def on_check_due(self, timer: CopyCheckDue, late_s: float, now: Instant) -> None:
@@ -213,12 +225,13 @@ class RepositoryAgent:
         """
         size_bytes = self._references.objects().get(object_id)
         if size_bytes is not None:
-            self._heal(object_id, size_bytes, now)
+            for wanted in self._references.list_uses(object_id):
+                self._heal(wanted, size_bytes, now)
 
     @handles(FetchFailed)
     def on_fetch_failed(self, request: int, object_id: ObjectId, reason: str, now: Instant) -> None:
         """Ask the storage nodes for an object that could not be fetched, and warn the user if it is lost."""
-        self._counter.begin((object_id,), self._report_lost, now)
+        self._counter.begin(self._references.list_uses(object_id), self._report_lost, now)
 
     # Helpers.
 
@@ -229,7 +242,7 @@ class RepositoryAgent:
         early = own is None or now.boot_s - own.since_s < self._config.lost_after_start_s
         if early and len(context.presence.present()) < len(context.membership.nodes()):
             return
-        for object_id, nodes in holders.items():
+        for object_id, nodes in merge_holders(holders).items():
             if not nodes and object_id not in self._lost and self._references.describe_uses(object_id):
                 self._lost[object_id] = None
                 context.outbox.notify("object_lost", str(self.loss_error(object_id)))
@@ -260,13 +273,23 @@ class RepositoryAgent:
         if not mine:
             return
         self._count_serial += 1
-        self._counter.begin(mine, partial(self._on_counted, self._count_serial), now)
+        maintained = [wanted for object_id in mine for wanted in self._list_maintained(object_id)]
+        self._counter.begin(maintained, partial(self._on_counted, self._count_serial), now)
+
+    def _list_maintained(self, object_id: ObjectId) -> list[ScopedObject]:
+        """Return the scopes for which this node keeps up the copies of a local object, or completes it."""
+        held = self._local_objects.get_scopes(object_id)
+        if UNSCOPED in held:
+            return [ScopedObject(object_id, UNSCOPED)]
+        is_partial = not self._local_objects.holds(object_id)
+        return [use for use in self._references.list_uses(object_id) if is_partial or use.scope in held]
 
     def _on_counted(self, count: int, holders: ObjectHolders, now: Instant) -> None:
         """Repair copies according to a finished count, unless a newer count has started."""
         if count != self._count_serial:
             return
-        self._lost = {object_id: None for object_id in self.lost_objects() if not holders.get(object_id)}
+        found = merge_holders(holders)
+        self._lost = {object_id: None for object_id in self.lost_objects() if not found.get(object_id)}
         services = self._references.service_objects()
         sizes = self._references.objects()
         beyond = self._shares.over_share()
@@ -279,111 +302,28 @@ class RepositoryAgent:
                 object_id in services,
                 object_id in beyond,
                 self._list_other_sites(ranked, nodes),
+                scope,
+                self._access.is_disallowed(scope),
             )
-            for object_id, nodes in holders.items()
-            for ranked in (tuple(self._counter.ranked(object_id)),)
+            for (object_id, scope), nodes in holders.items()
+            for ranked in (tuple(self._counter.ranked(object_id, scope)),)
             if object_id in sizes
         ]
-        for object_id in self._repair.reconcile(copy_counts, now):
-            self._heal(object_id, sizes[object_id], now)
+        for wanted in self._repair.reconcile(copy_counts, now):
+            self._heal(wanted, sizes[wanted.object], now)
 
-    def _heal(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    def _heal(self, wanted: ScopedObject, size_bytes: int, now: Instant) -> None:
         """Fetch the missing parts of a partial object from other nodes, whose copies may be partial too."""
+        object_id, scope = wanted
         if self._context.own.contribution.has_agent(AgentKind.REPOSITORY):
-            others = tuple(node for node in self._counter.ranked(object_id) if node != self._context.me)
+            others = tuple(node for node in self._counter.ranked(*wanted) if node != self._context.me)
             holders = others[: self._config.healers_asked_max]
             nonce = self._context.outbox.new_id()
             self.receiver.on_request(
-                self._context.me, StoreCopyRequest(object_id, size_bytes, holders, nonce), now
+                self._context.me, StoreCopyRequest(object_id, size_bytes, holders, nonce, scope=scope), now
             )
         if object_id not in self.receiver.pending_objects():
-            self._counter.begin((object_id,), self._report_lost, now)
-
-
-class ObjectReferences:
-    """Computes which stored objects are in use, and so must be replicated and never garbage-collected.
-
-    A service uses the files of its current and earlier versions, since a rollback needs them. A name in the
-    group's object store uses the object that it points to, and those of concurrent writes to the name that
-    lost. A release uses its files. Uploads and transfers in progress are not covered; the caller adds them.
-    """
-
-    def __init__(
-        self,
-        records: RecordsView,
-        membership: MembershipView,
-        catalog: CatalogView,
-        names: ObjectNames,
-        release_objects: Callable[[], Sequence[tuple[ObjectId, int, MemberId]]],
-    ) -> None:
-        """`release_objects` returns (object, size in bytes, publisher) for the files of releases."""
-        self._release_objects = release_objects
-        self._records = records
-        self._membership = membership
-        self._catalog = catalog
-        self._names = names
-        self._contents = (b"", b"")
-        self._of_services: dict[ObjectId, int] = {}
-
-    def service_objects(self) -> dict[ObjectId, int]:
-        """Return the objects of all existing services, including earlier versions, with sizes in bytes."""
-        # The result depends only on the records of two topics, which rarely change.
-        contents = (self._records.content_hash(TOPIC_CATALOG), self._records.content_hash(TOPIC_MEMBERSHIP))
-        if contents != self._contents:
-            self._of_services = self._collect_service_objects()
-            self._contents = contents
-        return self._of_services
-
-    def describe_uses(self, object_id: ObjectId) -> list[str]:
-        """Return a phrase, such as "the service wiki", for each service or object name that uses the object.
-
-        The phrases are for messages to users. Earlier versions do not count, so the list may be empty for an
-        object that is still retained.
-        """
-        services = [
-            service for service in self._catalog.services() if service.specification.object == object_id
-        ]
-        named = (entry.current.binding for entry in self._names.entries())
-        paths = [binding.path for binding in named if binding is not None and object_id == binding.object]
-        uses = [f"the service {service.name}" for service in services]
-        if any(released == object_id for released, _, _ in self._release_objects()):
-            uses.append("a release of colla")
-        return uses + list(dict.fromkeys(map(repr, paths)))
-
-    def _collect_service_objects(self) -> dict[ObjectId, int]:
-        return {
-            specification.object: specification.object_bytes for _, specification in self._specifications()
-        }
-
-    def _specifications(self) -> Iterator[tuple[ServiceId, SignedSpecification]]:
-        for service in self._catalog.services():
-            versions = self._records.versions(TOPIC_CATALOG, RecordKey(KIND_SPEC, service.id))
-            editors = (service.specification.owner, service.owner, *service.delegates)
-            for record in authorized_records(self._membership, versions, *editors):
-                yield service.id, decode_spec(record.body).specification
-            for specification in (*self._catalog.list_rollback_targets(service.id), service.specification):
-                yield service.id, specification
-
-    def object_owners(
-        self, find_share_holder: Callable[[ServiceId, MemberId], MemberId]
-    ) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield (object, member) for each object in use and each member whose share it counts against.
-
-        That is the share holder of a service that uses it, or the member who named it. Pairs may repeat.
-        """
-        for service, specification in self._specifications():
-            yield specification.object, find_share_holder(service, specification.owner)
-        yield from self._names.object_owners(find_share_holder)
-        yield from ((object_id, publisher) for object_id, _, publisher in self._release_objects())
-
-    def members_objects(self) -> dict[ObjectId, int]:
-        """Like `objects`, but only what members have stored, and so without the files of releases."""
-        return self._names.referenced() | self.service_objects()
-
-    def objects(self) -> dict[ObjectId, int]:
-        """Return every stored object that a service, a name or a release uses, with its size in bytes."""
-        released = {object_id: size_bytes for object_id, size_bytes, _ in self._release_objects()}
-        return self._names.referenced() | self.service_objects() | released
+            self._counter.begin(self._references.list_uses(object_id), self._report_lost, now)
 
 
 class DiskShares:
@@ -410,6 +350,10 @@ class DiskShares:
     def holds(self, wanted: ObjectId) -> bool:
         """Return whether the complete object is on this node's disk."""
         return self._local_objects.holds(wanted)
+
+    def holds_for(self, wanted: ObjectId, scope: ObjectScope) -> bool:
+        """Return whether the complete object is on this node's disk, and may be used for `scope`."""
+        return self._local_objects.holds_for(wanted, scope)
 
     def bytes_given(self) -> int:
         """Return how many bytes of the contributed disk space are in use."""
@@ -458,7 +402,14 @@ class DiskShares:
         return True
 
     @handles(ObjectFetched)
-    def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
+    def on_fetched(
+        self,
+        request: int,
+        object_id: ObjectId,
+        size_bytes: int,
+        scopes: tuple[ObjectScope, ...],
+        now: Instant,
+    ) -> None:
         """Delete a fetched object that is larger than declared and so exceeds a member's share."""
         if object_id in self._granted:
             member, declared_bytes = self._granted[object_id]

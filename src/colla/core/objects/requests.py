@@ -24,6 +24,8 @@ from colla.core.objects.copies import (
     CopyPlacementResult,
     CopyPlacer,
     LocalObjects,
+    ObjectHolders,
+    merge_holders,
 )
 from colla.core.objects.names import (
     ObjectNameBody,
@@ -33,14 +35,16 @@ from colla.core.objects.names import (
     service_of,
     topic_of,
 )
+from colla.core.objects.references import ObjectReferences
 from colla.core.objects.repository import DiskShares
 from colla.core.objects.service_objects import ServiceObjects
 from colla.core.records.gossip import RecordWriter
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.object_scope import UNSCOPED, ObjectScope
 from colla.model.record import RecordKey
-from colla.model.service import SecretText
+from colla.model.service import SecretText, Service
 
 
 class PlaceObject(CoreRequest, frozen=True):
@@ -54,6 +58,10 @@ class PlaceObject(CoreRequest, frozen=True):
     size_bytes: int
     service: ServiceId | None = None
     """The service that wrote the object, if any."""
+    scope: ObjectScope = UNSCOPED
+    """For whom the copies are, which decides where they may go. The local copy must cover it."""
+    planned: Service | None = None
+    """The service of `scope` as it is about to be published, in place of what the catalog has."""
 
 
 class ObjectPlaced(msgspec.Struct, frozen=True):
@@ -125,6 +133,8 @@ class CopyCountResult(msgspec.Struct, frozen=True):
     """The online nodes that store each object, including this node."""
 
     holders: dict[ObjectId, tuple[NodeId, ...]]
+    by_scope: ObjectHolders = {}
+    """The same for each scope for which the group needs an object. One scope's copy cannot serve another."""
 
 
 class PlaceObjectDue(Timer, frozen=True):
@@ -149,7 +159,9 @@ class ObjectRequests:
         writes: RecordWriter,
         shares: DiskShares,
         service_objects: ServiceObjects,
+        references: ObjectReferences,
     ) -> None:
+        self._references = references
         self._service_objects = service_objects
         self._shares = shares
         self._local_objects = local_objects
@@ -256,9 +268,12 @@ class ObjectRequests:
                 f"At most {self._config.counted_per_request_max} objects can be counted per request.",
                 f"Split the {len(request.objects)} objects over several requests.",
             )
-        self._counter.begin(
-            request.objects, lambda holders, now: self._respond(request_id, CopyCountResult(holders)), now
-        )
+
+        def respond(holders: ObjectHolders, now: Instant) -> None:
+            self._respond(request_id, CopyCountResult(merge_holders(holders), holders))
+
+        uses = [use for object_id in request.objects for use in self._references.list_uses(object_id)]
+        self._counter.begin(uses, respond, now)
 
     def _claim_local_copy(self, request: PlaceObject) -> bool:
         """Return whether the local copy fits in the contributed space, and if so count it for the group."""
@@ -283,7 +298,7 @@ class ObjectRequests:
 
     def _place(self, request_id: int, request: PlaceObject, now: Instant) -> None:
         me = self._context.me
-        ranked = self._counter.ranked(request.object)
+        ranked = self._rank(request)
         wanted = min(self._config.copies, len(ranked))
         holders = [me] if me in ranked[:wanted] and self._claim_local_copy(request) else []
         candidates = [node for node in ranked if node not in holders and node != me]
@@ -298,7 +313,13 @@ class ObjectRequests:
             on_done,
             now,
             request.service,
+            request.scope,
         )
+
+    def _rank(self, request: PlaceObject) -> list[NodeId]:
+        if request.planned is not None:
+            return self._context.rank_repositories(request.object, request.planned)
+        return self._counter.ranked(request.object, request.scope)
 
     def _on_placed(self, request_id: int, request: PlaceObject, placed: CopyPlacementResult) -> None:
         holders = placed.holders

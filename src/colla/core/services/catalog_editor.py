@@ -12,7 +12,7 @@ import msgspec
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.roles import Permission
-from colla.core.contract.views import MembershipView
+from colla.core.contract.views import MembershipView, NodeInfo
 from colla.core.records.topic import undominated
 from colla.core.services.audience import intersect_audiences, list_callers
 from colla.core.services.authority import authorized_records
@@ -58,12 +58,14 @@ from colla.core.services.catalog_records import (
     TransferBody,
     TransferOfferBody,
     check_deployable,
+    decode_allowed_nodes,
     decode_fallback,
     decode_spec,
     decode_transfer_offer,
     new_service_id,
     next_revision,
     secret_key,
+    service_id,
 )
 from colla.core.services.release_records import (
     KIND_FALLBACK,
@@ -115,6 +117,7 @@ class CatalogEditor:
     Args:
         frontiers_of: Returns how far a service's object names extend in each log.
         signer: Signs the parts that a change writes.
+        list_old_nodes: See `Context.list_nodes_without_scopes`.
     """
 
     def __init__(
@@ -123,13 +126,15 @@ class CatalogEditor:
         membership: MembershipView,
         frontiers_of: Callable[[ServiceId], Frontiers],
         signer: VersionSigner,
+        list_old_nodes: Callable[[], Sequence[NodeInfo]],
     ) -> None:
+        self._list_old_nodes = list_old_nodes
         self._signer = signer
         self.catalog = catalog
         self._membership = membership
         self._frontiers_of = frontiers_of
 
-    def _choose_id(self, rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
+    def choose_id(self, rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
         """Return a new id and its nonce, if possible with a LAN port that no service has or has had."""
         taken = {preferred_port(known) for known in self.catalog.list_known_ids()}
         for _ in range(ID_TRIES_MAX):
@@ -157,10 +162,11 @@ class CatalogEditor:
         is_guarded: bool = True,
         encrypt: Callable[[Service, SignedSpecification], SignedSpecification] | None = None,
         restore_source: str = "",
+        nonce: bytes = b"",
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
 
-        `encrypt` encrypts its variables, which needs that id.
+        `encrypt` encrypts its variables, which needs that id. `nonce` is from an earlier `choose_id`.
 
         Raises:
             CollaError: `bad_name`, `bad_specification`, `name_taken`, `domain_taken`, `not_owner`, `guest`,
@@ -169,11 +175,13 @@ class CatalogEditor:
         specification = msgspec.structs.replace(specification, version=1)
         self._check_change(specification, author, None)
         _check_replicas(replicas)
-        service, nonce = self._choose_id(rng, specification.owner)
+        nonce = nonce or self.choose_id(rng, specification.owner)[1]
+        service = service_id(specification.owner, nonce)
         if encrypt is not None:
             specification = encrypt(Service(service, specification, active, replicas), specification)
         specification = self._signer.sign_new_service(service, specification)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
+        allowed_nodes = self._confine_files(allowed_nodes, specification.owner, is_required=True)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
         body = SpecificationBody(
             nonce, None, specification, origins, release_id=release_id, is_guarded=is_guarded
@@ -479,10 +487,40 @@ class CatalogEditor:
         return items + (self.activate(service, author) if entry.service.active else [])
 
     def _revise_allowed_nodes(
-        self, service: ServiceId, runs_on: AllowedNodes, origin: str
+        self, service: ServiceId, runs_on: AllowedNodes, origin: str, owner: MemberId | None = None
     ) -> AllowedNodesBody:
+        known = self.catalog.entry(service).service
         revision = next_revision(self.catalog.count_access_revisions(service).runs_on)
-        return AllowedNodesBody(runs_on, self._frontiers_of(service), origin, revision)
+        body = AllowedNodesBody(runs_on, self._frontiers_of(service), origin, revision)
+        return self._confine_files(body, owner or known.owner, is_required=known.confines_files)
+
+    def _confine_files(
+        self, body: AllowedNodesBody, owner: MemberId, *, is_required: bool
+    ) -> AllowedNodesBody:
+        """Keep a restricted service's files from old nodes: if that `is_required`, or none is allowed."""
+        if body.runs_on.allows_any:
+            return body
+        has_old_nodes = any(
+            body.runs_on.admits(node.id, node.member, owner) for node in self._list_old_nodes()
+        )
+        if has_old_nodes and not is_required:
+            return body
+        return msgspec.structs.replace(body, confines_files=True, excludes_old_nodes=has_old_nodes)
+
+    def confine_deployed_files(self, service: ServiceId, items: RecordItems) -> RecordItems:
+        """Return the records of its owner's deploy, such that a restricted service confines its files."""
+        entry = self.catalog.entry(service)
+        key = RecordKey(KIND_RUNS_ON, service)
+        if written := dict(items).get(key):
+            body = decode_allowed_nodes(written)
+        elif entry.service.confines_files or entry.allowed_nodes.runs_on.allows_any:
+            return items
+        else:
+            body = self._revise_allowed_nodes(
+                service, entry.allowed_nodes.runs_on, entry.allowed_nodes.origin
+            )
+        body = self._confine_files(body, entry.service.owner, is_required=True)
+        return [(key, encode_body(body)), *(item for item in items if item[0] != key)]
 
     def activate(self, service: ServiceId, author: MemberId, *, ends_restore: bool = False) -> RecordItems:
         """Return the records that the caller must write to start the service in the whole group.
@@ -639,7 +677,7 @@ class CatalogEditor:
         """Return the records that make their author the owner, with the same nodes and no delegates."""
         records = entry.records
         service = records.service
-        allowed = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, "")
+        allowed = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, "", owner)
         bodies: dict[str, msgspec.Struct] = {}
         # What the member wrote as an earlier owner counts again, unless it is overwritten.
         if records.written_by(owner, records.versions(KIND_RUNS_ON)):

@@ -262,6 +262,7 @@ def merge_service(
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
         accepted_hosts=accepted.hosts,
         origin=_merge_origin(records),
+        confines_files=allowed_nodes.confines_files,
         preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
         origins=msgspec.structs.replace(
             body.origins,

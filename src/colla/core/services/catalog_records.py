@@ -54,6 +54,7 @@ from colla.core.services.release_records import (
     ReleaseReportBody,
     decode_release_report,
 )
+from colla.model.compatibility import Since
 from colla.model.domains import DOMAINS_MAX
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
@@ -227,6 +228,10 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
     """See `SettingOrigins.runs_on`."""
     revision: _Revision = 0
     """See `AccessRevisions`."""
+    confines_files: bool = False
+    """See `Service.confines_files`."""
+    excludes_old_nodes: Annotated[bool, Since(20)] = False
+    """Whether an allowed node is too old to get the confined files. The mark keeps the service off it."""
 
 
 class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):

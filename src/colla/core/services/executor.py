@@ -417,7 +417,8 @@ class OrderHandler:
                     service=service,
                     ballot=self.floors.promised(service),
                     contact_age_s=self.master_silence_s(service, peer, now),
-                    has_object=existing is not None and self._lifecycle.holds(existing.specification.object),
+                    has_object=existing is not None
+                    and self._lifecycle.holds(existing.id, existing.specification.object),
                     replica=self._lifecycle.to_report(local) if local is not None else None,
                 )
             )
@@ -872,7 +873,10 @@ class Executor:
         found = []
         for service in self._context.catalog.services():
             wanted = service.specification
-            is_chosen = lifecycle.holds(wanted.object) or lifecycle.hinted.get(service.id) == wanted.version
+            is_chosen = (
+                lifecycle.holds(service.id, wanted.object)
+                or lifecycle.hinted.get(service.id) == wanted.version
+            )
             if service.active and is_chosen and lifecycle.table.get(service.id) is None:
                 refusal = lifecycle.check_admission(service.id, wanted, now)
                 if refusal is None or refusal.code in (*TEMPORARY_REFUSALS, "environment_missing"):
@@ -924,7 +928,7 @@ class Executor:
                     accepts=refusal is None,
                     is_doubtful=is_temporary
                     or (not refusal and lifecycle.backoff.has_failed(service.id, wanted.version)),
-                    has_object=lifecycle.holds(wanted.object),
+                    has_object=lifecycle.holds(service.id, wanted.object),
                     has_keys=not self.lacks_keys(service.id),
                     accepts_volume=bool(wanted.volume) and not self._volumes().storage_refusal(service, 0),
                 )

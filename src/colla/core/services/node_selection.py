@@ -75,7 +75,7 @@ class NodeSelector:
             return [PlacementVerdict(node, False, 0.0, unset_secrets_message(service)) for node in executors]
         if service.pending_imports:
             return [PlacementVerdict(node, False, 0.0, held_back_message(service)) for node in executors]
-        repositories = self._context.repositories_for(service.specification.object)
+        repositories = self._context.repositories_for(service.specification.object, service.id)
         repositories_with_copy = dict.fromkeys(repositories[: self._context.config.copies.copies])
         staying_nodes = [
             node for node, reported in mastership.replicas.items() if reported.stop_ordered_s is None

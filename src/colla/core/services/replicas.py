@@ -97,6 +97,7 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, ra
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.location import Replica, ReplicaIntent, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.object_scope import ObjectScope
 from colla.model.pod_health import PodHealth
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.runtimes import InstalledRuntimes, find_missing_runtimes, format_missing_runtimes
@@ -422,11 +423,11 @@ class ReplicaChanges(msgspec.Struct):
 class ObjectAvailability(Protocol):
     """The interface for asking about the objects (immutable bundles of files) on this node's disk.
 
-    `holds` says whether an object is here, `bytes_given` how much of the contributed disk space is in use,
-    and `fits` whether an object fits into a member's share of that space.
+    `holds_for` says whether an object is here for a service, `bytes_given` how much of the contributed disk
+    space is in use, and `fits` whether an object fits into a member's share of that space.
     """
 
-    def holds(self, wanted: ObjectId) -> bool: ...
+    def holds_for(self, wanted: ObjectId, scope: ObjectScope) -> bool: ...
     def bytes_given(self) -> int: ...
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool: ...
 
@@ -517,7 +518,7 @@ class ReplicaLifecycle:
         if specification.volume is not None and (blocker := self._volumes().placement_refusal(service, now)):
             return AdmissionRefusal("no_volume_replica", blocker.describe(), SHORT_RETRY_S)
         name = self._member_name(specification)
-        holds = self.holds(specification.object)
+        holds = self.holds(service, specification.object)
         owner = self._owner()
         if self._volumes().may_resume(service, now):
             contribution = msgspec.structs.replace(owner.contribution, draining=False)
@@ -531,7 +532,7 @@ class ReplicaLifecycle:
             return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
         wanted = service.specification
         name = self._member_name(wanted)
-        holds = self.holds(wanted.object)
+        holds = self.holds(service.id, wanted.object)
         refusal = check_capacity(self._owner(), wanted, name, capacity, holds)
         return refusal or self._check_member_share(service.id, wanted)
 
@@ -547,7 +548,8 @@ class ReplicaLifecycle:
                 else "memory, because it sets no memory limit"
             )
         elif not (
-            self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, holder)
+            self.holds(service, wanted.object)
+            or self._holdings.fits(wanted.object, wanted.object_bytes, holder)
         ):
             what = "disk"
         else:
@@ -653,23 +655,23 @@ class ReplicaLifecycle:
         if len(self._prefetches) >= PREFETCHES_MAX:
             return
         specification = service.specification
-        if self.holds(specification.object) or specification.object in self._prefetches:
+        if self.holds(service.id, specification.object) or specification.object in self._prefetches:
             return
         if self.check_admission(message.service, specification, now) is None:
-            self._fetch_ahead(specification.object, message.holders)
+            self._fetch_ahead(service.id, specification.object, message.holders)
 
-    def _fetch_ahead(self, wanted: ObjectId, hints: tuple[NodeId, ...]) -> None:
-        holders = self._holders(wanted, hints)
+    def _fetch_ahead(self, service: ServiceId, wanted: ObjectId, hints: tuple[NodeId, ...]) -> None:
+        holders = self._holders(service, wanted, hints)
         if holders:
             self._prefetches[wanted] = None
             request = self._context.outbox.new_id(
                 self.wrap_callback(lambda outcome, now: self._prefetches.pop(wanted))
             )
-            self._context.outbox.put(FetchObject(request, wanted, holders))
+            self._context.outbox.put(FetchObject(request, wanted, holders, service))
 
-    def holds(self, wanted: ObjectId) -> bool:
-        """Return whether the object `wanted` (a service's immutable files) is on this node's disk."""
-        return self._holdings.holds(wanted)
+    def holds(self, service: ServiceId, wanted: ObjectId) -> bool:
+        """Return whether this node has the object `wanted` as files of `service`, and not only of another."""
+        return self._holdings.holds_for(wanted, service)
 
     def to_report(self, local: LocalReplica) -> Replica:
         """Return a local replica's current state in the form that is reported to the service's scheduler."""
@@ -732,14 +734,18 @@ class ReplicaLifecycle:
                 or self._secrets.missing_secrets(local.service)
             ):
                 continue
-            if self.holds(wanted.object) or local.stage in UNLAUNCHED or local.specification.volume is None:
+            if (
+                self.holds(local.service, wanted.object)
+                or local.stage in UNLAUNCHED
+                or local.specification.volume is None
+            ):
                 local.intent = "replacement"
                 self.stop(local, self._config.drain_s, "replaced", now)
             elif wanted.object_bytes > self.capacity().disk_free_bytes:
                 self.stop(local, 0.0, "this node has no capacity for its new version", now)
             elif now.boot_s >= local.renew_s and wanted.object not in self._prefetches:
                 local.renew_s = now.boot_s + SHORT_RETRY_S
-                self._fetch_ahead(wanted.object, ())
+                self._fetch_ahead(local.service, wanted.object, ())
 
     # Deadlines.
 
@@ -1181,21 +1187,27 @@ class ReplicaLifecycle:
             local = self.table.next_queued()
             if local is None:
                 return
-            if self.holds(local.specification.object):
+            if self.holds(local.service, local.specification.object):
                 self._launch(local)
                 continue
-            holders = self._holders(local.specification.object, local.holders)
+            holders = self._holders(local.service, local.specification.object, local.holders)
             if not holders:
                 self._fail(local, "no online node has its object", now)
                 continue
             local.stage = ReplicaStage.FETCHING
             request = self._new_effect_id(local, self._on_fetched)
-            self._context.outbox.put(FetchObject(request, local.specification.object, holders))
+            self._context.outbox.put(FetchObject(request, local.specification.object, holders, local.service))
 
-    def _holders(self, wanted: ObjectId, hints: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    def _holders(self, service: ServiceId, wanted: ObjectId, hints: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
         presence = self._context.presence
         repositories = rank_nodes_by_hash(wanted, presence.nodes_with_agent(AgentKind.REPOSITORY))
         named = [node for node in hints if presence.is_present(node)]
+        known = self._context.catalog.service(service)
+        if known is not None and not known.specification.runs_on.allows_any:
+            # Other nodes have the files only until they have handed them over.
+            copies = self._context.config.copies.copies
+            named += self._context.rank_repositories(wanted, known)[:copies] + repositories[:copies]
+            named += [node for node in presence.present() if self._context.may_hold_files(known, node)]
         chosen = [node for node in dict.fromkeys(named + repositories) if node != self._context.me]
         chosen.sort(key=lambda node: not self._context.can_reach(node))
         return tuple(chosen[: self._config.holders_max])

@@ -41,6 +41,7 @@ from colla.model.base_url import choose_base_url, uses_base_url
 from colla.model.compatibility import find_min_protocol
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.object_scope import find_deploy_protocol
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX, ReleaseAction
 from colla.model.service import (
@@ -77,6 +78,8 @@ class CreateService(WriteRequest, frozen=True):
     origins: SettingOrigins = SettingOrigins()
     release: ReleaseAction = "skip"
     restore_source: str = ""
+    nonce: bytes = b""
+    """Decides the service's ID, if its files were placed under one from `CatalogEditor.choose_id`."""
 
 
 class ModifyService(WriteRequest, frozen=True):
@@ -109,6 +112,8 @@ class UpdateService(WriteRequest, frozen=True):
     """See `SetSecrets.by_command`."""
     restored: tuple[Author, ...] = ()
     """For a restore, the authors of the version from which the settings and the secrets are."""
+    is_deploy: bool = False
+    """Whether the owner deploys, which makes a restricted service confine its files."""
 
 
 class SetActive(WriteRequest, frozen=True):
@@ -349,6 +354,7 @@ class ServiceRequests:
             is_guarded=request.release != "watch",
             encrypt=self._keyring.encrypt_variables,
             restore_source=request.restore_source,
+            nonce=request.nonce,
         )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
@@ -508,6 +514,8 @@ class ServiceRequests:
                 request.restored,
             )
             items = secrets + items
+        if request.is_deploy:
+            items = self._editor.confine_deployed_files(service, items)
         return self._editor.replace_unknown(service, _origin_items(service, origin) + items)
 
     def _choose_release_id(self, action: ReleaseAction) -> int | None:
@@ -544,7 +552,7 @@ class ServiceRequests:
                 before,
                 specification=replace(specification, owner=before.specification.owner, runs_on=runs_on),
             )
-        after = replace(after, min_protocol=find_min_protocol(specification))
+        after = replace(after, min_protocol=find_deploy_protocol(after.specification))
         candidates = placement.online_candidates(self._context, after)
         default_consistency = (
             before.consistency

@@ -94,7 +94,12 @@ class _ImageSettings(msgspec.Struct, frozen=True, rename="pascal"):
     healthcheck: _ImageHealthCheck | None = None
 
 
+class _ImageLayers(msgspec.Struct, frozen=True):
+    diff_ids: tuple[str, ...] = ()
+
+
 class _ImageConfig(msgspec.Struct, frozen=True):
+    rootfs: _ImageLayers = _ImageLayers()
     architecture: str = ""
     os: str = ""
     config: _ImageSettings | None = None
@@ -113,6 +118,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
         health: The image's `HEALTHCHECK`.
         working_dir: The image's `WORKDIR`, or "".
         port_variable: The image's `PORT`, if that is valid and the image exposes either that port or none.
+        layer_ids: The digests of its uncompressed layers, according to its configuration.
     """
 
     directory: Path
@@ -126,6 +132,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
     health: HealthCheck = HealthCheck()
     working_dir: str = ""
     port_variable: int | None = None
+    layer_ids: tuple[str, ...] = ()
 
     @property
     def port(self) -> int:
@@ -152,6 +159,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
         for path in dict.fromkeys(self.files):
             self._verify_digest(path)
         self._check_unpacked_size()
+        self._verify_layer_ids()
         with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
             _add(archive, MANIFEST, msgspec.json.encode([entry]))
             for path in dict.fromkeys(self.files):
@@ -171,6 +179,23 @@ class ContainerImage(msgspec.Struct, frozen=True):
                 ) from None
             size_bytes = size_bytes + found.size_bytes
             entries = entries + found.entries
+
+    def _verify_layer_ids(self) -> None:
+        """An engine skips a layer whose ID it knows, so a false ID would get another service's layer."""
+        if self.layer_ids != tuple(map(self._compute_layer_id, self.files[1:])):
+            text = "The image is corrupt: its layers are not those that its configuration lists."
+            raise make_error("image_corrupt", text, "Save the image and deploy it again.")
+
+    def _compute_layer_id(self, name: str) -> str:
+        path = self.directory / name
+        with path.open("rb") as raw:
+            if not read_compression(raw):
+                return f"sha256:{path.name}"  # `_verify_digest` has checked that.
+        hasher = hashlib.sha256()
+        with open_layer(path) as content:
+            while block := content.read(READ_BYTES):
+                hasher.update(block)
+        return f"sha256:{hasher.hexdigest()}"
 
     def _verify_digest(self, name: str) -> None:
         hasher = hashlib.sha256()
@@ -254,6 +279,7 @@ def read_image(directory: Path) -> ContainerImage:
         health=(settings.healthcheck or _ImageHealthCheck()).health,
         working_dir=settings.working_dir,
         port_variable=variable if variable in ports or not ports else None,
+        layer_ids=config.rootfs.diff_ids,
     )
 
 

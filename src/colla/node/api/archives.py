@@ -91,7 +91,7 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
     core.catalog.check_known(service, core.context.require_member())
     target = parse_absolute_path(call.body.path)
     if volume is None:
-        tree = await open_program(call.node, service.specification.object, core.identity.node)
+        tree = await open_program(call.node, service.id, service.specification.object, core.identity.node)
     else:
         node = find_most_recent_node(service, await fetch_volume_status(call, service))
         tree = call.node.snapshot_service.read(node, service.id)

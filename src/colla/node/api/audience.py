@@ -8,7 +8,7 @@ from colla.core.services.audience import is_in_audience, list_callers
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
-from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, Service, Specification
+from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, Service
 from colla.node.api.routes import ApiContext
 
 MEMBER_PREFIX = "member:"
@@ -47,15 +47,14 @@ def warn_about_audience(core: Core, service: Service) -> tuple[Finding, ...]:
     """Return a warning for each way in which members outside the service's audience still reach it."""
     specification = service.specification
     name = core.display_name(service)
-    site_warnings = warn_about_site_files(name, specification)
     if not specification.audience or ALL_MEMBERS in specification.audience:
-        return site_warnings
-    findings = list(site_warnings)
+        return ()
+    findings = []
     if specification.public or specification.public_ports:
         what = name if specification.public else f"Port {specification.public_ports[0]} of {name}"
         text = f"{what} is public, so anyone can use it as an anonymous visitor, whatever its audience."
         findings.append(warn_about_service(name, kinds.AUDIENCE_OF_PUBLIC_SERVICE, text))
-    if not site_warnings and _may_run_outside(core, service, service):
+    if _may_run_outside(core, service, service):
         text = (
             f"Members outside the audience may still run or store {name}, and can then read its data, "
             "variables and secrets."
@@ -70,22 +69,6 @@ def warn_about_audience(core: Core, service: Service) -> tuple[Finding, ...]:
             fix = _restrict(core, caller, service)
             findings.append(warn_about_service(caller_name, kinds.CALLER_OUTSIDE_AUDIENCE, text, fix))
     return tuple(findings)
-
-
-def warn_about_site_files(name: str, specification: Specification) -> tuple[Finding, ...]:
-    """Return a warning if the service `name` is a static site whose settings make it look private.
-
-    A site has allowed nodes only after a return from a later version that was a program.
-    """
-    looks_private = specification.audience or not specification.runs_on.allows_any
-    if specification.environment != "static" or not looks_private:
-        return ()
-    text = (
-        f"Every member and guest can still read the files of {name}, because it is a static site, and "
-        "deployed files are not encrypted. Its audience only limits who can open its address."
-    )
-    hint = "Keep private files in an app's volume, such as the file share's."
-    return (warn_about_service(name, kinds.SITE_FILES_READABLE, text, hint=hint),)
 
 
 def _may_run_outside(core: Core, service: Service, target: Service) -> bool:

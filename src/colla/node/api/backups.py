@@ -60,6 +60,7 @@ from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
+from colla.node.api.deployed_files import create_with_files
 from colla.node.api.key_values import write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.unfinished_restores import discard_unfinished, find_unfinished
@@ -649,7 +650,9 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         entries, size_bytes = await asyncio.to_thread(measure_restored_volume, files)
         keys = await asyncio.to_thread(check_restored_key_values, files, manifest)
         specification, warnings = adapt_specification(call, manifest, name, size_bytes, succeeds=succeeds)
-        program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
+        program = (
+            await call.node.files.put(PutOptions(find_restored_program(files), stays_local=True))
+        ).stored
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
         tree = read_restored_volume(files, may_lack_files=bool(backup.lost_files)) if entries else None
@@ -778,8 +781,8 @@ async def create_restored_service(
 
     It cannot start until the caller ends its restore from `source` (see `Service.restore_source`).
     """
-    written: ServiceWritten = await call.submit(
-        CreateService(specification, replicas, False, manifest.origins, restore_source=source)
+    written, _ = await create_with_files(
+        call, CreateService(specification, replicas, False, manifest.origins, restore_source=source)
     )
     service = Service(written.service, specification, False, 1)
     try:

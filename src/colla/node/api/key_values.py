@@ -12,6 +12,7 @@ from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId, ServiceId
+from colla.model.object_scope import SHARED
 from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.objects.key_values import (
     KeyValueSummary,
@@ -45,7 +46,7 @@ async def save_snapshot_key_values(
         if content_key is None:
             raise make_undecryptable_error()
         with node.objects.pinned(value):
-            await node.files.ensure_local(value, holder)
+            await node.files.ensure_local(value, SHARED, holder)
             async for piece in node.objects.read_encrypted(value, content_key):
                 yield piece
 

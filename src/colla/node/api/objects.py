@@ -54,6 +54,7 @@ async def put_object(call: ApiContext, body: ObjectPutRequest) -> ObjectPutRespo
         None if body.name else is_excluded,
         body.transfer,
         operation=call.operation,
+        stays_local=not body.name,
     )
     if body.encrypted and not body.name:
         raise CollaError(

@@ -8,11 +8,11 @@ from colla.api.services import OLD_NODES_GRANT
 from colla.core.contract.context import Context
 from colla.core.services.fault_tolerance import find_refusal
 from colla.model import finding_kinds as kinds
-from colla.model.compatibility import find_min_protocol
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
+from colla.model.object_scope import find_deploy_protocol
 from colla.model.service import Service, SignedSpecification
 from colla.node.monitoring.connectivity import format_names
 
@@ -45,7 +45,7 @@ def check_old_nodes(context: Context, existing: Service | None, wanted: SignedSp
         CollaError: `old_nodes`, which the user can overrule.
     """
     before = existing or Service(ServiceId(b""), wanted, True, 1)
-    protocol = find_min_protocol(wanted)
+    protocol = find_deploy_protocol(wanted)
     if protocol <= before.min_protocol:
         return
     after = replace(before, specification=wanted, adopted_by=context.require_member())

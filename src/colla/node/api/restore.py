@@ -27,11 +27,11 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.home_directory import has_managed_home, with_managed_home
 from colla.model.ids import NodeId, ServiceId, check_name
+from colla.model.object_scope import SHARED
 from colla.model.own_login import require_setup, warn_about_setup
 from colla.model.service import SecretText, Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
-from colla.node.api.audience import warn_about_site_files
 from colla.node.api.backups import adapt_specification, create_restored_service
 from colla.node.api.key_values import make_undecryptable_error, warn_about_added_keys
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
@@ -115,17 +115,14 @@ async def _restore(call: ApiCall[SnapshotRestoreRequest]) -> VolumeRestoreRespon
     service = prepared.service
     program = prepared.definition.specification
     with call.node.objects.pinned(program.object):
-        if not prepared.program_problem and (
-            service is None or service.specification.object != program.object
-        ):
-            await call.node.core_client.submit(
-                PlaceObject(program.object, program.object_bytes), PLACE_TIMEOUT_S
-            )
         if service is None:
             outcome = await _recreate(call, prepared, plan.service)
         elif plan.action == "clone":
             outcome = await _clone(call, prepared, service, plan.service)
         else:
+            if not prepared.program_problem and service.specification.object != program.object:
+                placing = PlaceObject(program.object, program.object_bytes, scope=service.id)
+                await call.node.core_client.submit(placing, PLACE_TIMEOUT_S)
             outcome = await _restore_in_place(call, prepared, service)
     return replace(outcome, findings=(*plan.findings, *outcome.findings))
 
@@ -192,7 +189,9 @@ async def _fetch_program(call: ApiContext, prepared: PreparedRestore) -> None:
         problem = CollaError("not_allowed", text, "Choose another node with --node.")
     else:
         try:
-            await call.node.files.ensure_local(specification.object, prepared.holder.node)
+            await call.node.files.ensure_local(
+                specification.object, prepared.row.ref.service, prepared.holder.node
+            )
             return
         except CollaError as error:
             if error.code != "object_lost":
@@ -348,10 +347,8 @@ async def _restore_in_place(
             call, service, source, prepared.size_bytes, secrets, update if has_update else None, authors
         )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
-    if planned:
-        findings += warn_about_site_files(name, planned.specification)
-        if planned.specification.own_login != service.specification.own_login:
-            findings += (warn_about_setup(name),)
+    if planned and planned.specification.own_login != service.specification.own_login:
+        findings += (warn_about_setup(name),)
     # Only an activation ends a removal. It must not start a current program that nobody has agreed to.
     if service.trashed_ms and not (prepared.stop_cause and prepared.program_problem):
         await call.submit(SetActive(service.id, True))
@@ -394,7 +391,9 @@ async def _clone(
     specification = replace(specification, name=name, authors=tuple(authors))
     source = prepared.row.short_id
     origins = (settings or service).origins
-    written = await create_clone(call, specification, origins, source, secrets, tree, prepared.size_bytes)
+    written = await create_clone(
+        call, service.id, specification, origins, source, secrets, tree, prepared.size_bytes
+    )
     clone = written.service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
     await call.submit(SetActive(clone, not prepared.stop_cause, ends_restore=True))
@@ -475,9 +474,9 @@ async def _restore_value(
     if content_key is None:
         raise make_undecryptable_error()
     with call.node.objects.pinned(binding.object):
-        await call.node.files.ensure_local(binding.object, node)
+        await call.node.files.ensure_local(binding.object, SHARED, node)
         placed = await call.node.core_client.submit(
-            PlaceObject(binding.object, binding.stored_bytes, service), PLACE_TIMEOUT_S
+            PlaceObject(binding.object, binding.stored_bytes, service, SHARED), PLACE_TIMEOUT_S
         )
         if not placed.copies:
             raise no_capacity_error(placed)

@@ -96,7 +96,6 @@ from colla.model.service_settings import (
     ServiceSettings,
     SettingChange,
     format_setting,
-    restricted_site_error,
 )
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import (
@@ -104,7 +103,6 @@ from colla.node.api.audience import (
     format_audience,
     parse_audience,
     warn_about_audience,
-    warn_about_site_files,
 )
 from colla.node.api.base_urls import add_default_url
 from colla.node.api.container_output import explain_containers
@@ -117,6 +115,7 @@ from colla.node.api.deploy_settings import (
     is_update_unstarted,
     merge_request,
 )
+from colla.node.api.deployed_files import create_with_files, place_files
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.old_nodes import check_old_nodes, warn_about_old_nodes
@@ -706,10 +705,11 @@ async def _list_unpersisted(call: ApiCall[None]) -> tuple[UnpersistedData, ...]:
 async def _deploy(call: ApiCall[DeployRequest]) -> ServiceChangeResponse:
     """Create a service, or update the caller's service of the same name.
 
-    The service's files must already be uploaded. The request also sets the number of replicas, and may start
-    the service. Before a service with a volume is updated, a snapshot of the volume is attempted. If that
-    fails, the response carries a warning. If the new version crashes before it has served, the group restores
-    the previous one. A request that changes nothing restarts nothing.
+    The service's files must already be uploaded to this node, which copies them to nodes that may run it.
+    The request also sets the number of replicas, and may start the service. Before a service with a volume is
+    updated, a snapshot of the volume is attempted. If that fails, the response carries a warning. If the new
+    version crashes before it has served, the group restores the previous one. A request that changes nothing
+    restarts nothing.
 
     Raises:
         CollaError: For example `bad_replicas`, or `service_removed` if the service must be restored
@@ -754,7 +754,6 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
-    _refuse_restricted_site(settings.specification, settings.specification.runs_on)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.services.keyring.encrypt_variables(existing, settings.specification)
         signed = core.services.signer.sign_deploy(existing, encrypted, kept)
@@ -766,12 +765,14 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     values = await _add_single_sign_on_secrets(body, settings, existing)
     release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
-        return await _update_service(call, body, existing, settings, values, kept, release)
+        planned = msgspec.structs.replace(existing, specification=settings.specification)
+        files = await place_files(call, planned, body.transfer)
+        updated = await _update_service(call, body, existing, settings, values, kept, release)
+        return msgspec.structs.replace(updated, files=files)
     _check_mounts_unchanged(body, None, settings.specification)
     activate = body.activate and not values
-    written = await call.submit(
-        CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
-    )
+    creation = CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
+    written, files = await create_with_files(call, creation, body.transfer)
     if values:
         written = await call.submit(SetSecrets(written.service, _to_secret_texts(values)))
     if body.activate and not activate:
@@ -780,13 +781,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     findings = (*list_name_conflicts(core, written.service), *_check_audience(call, written.service))
     findings += _check_size(call, written.service, None) + response.findings
     return msgspec.structs.replace(
-        response, findings=findings, release=_get_release_id(call, written, release)
+        response, findings=findings, release=_get_release_id(call, written, release), files=files
     )
-
-
-def _refuse_restricted_site(specification: SignedSpecification, runs_on: AllowedNodes) -> None:
-    if specification.environment == STATIC_ENVIRONMENT and not runs_on.allows_any:
-        raise restricted_site_error(specification.name)
 
 
 def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, ...]:
@@ -893,14 +889,24 @@ async def _update_service(
     if existing.specification.volume and is_new_version and release != "run":
         findings += (await snapshot_before_change(call, existing, "update"))[1]
     findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
-    if has_changes or values or removed or release != "keep" or existing.is_too_new:
+    is_outdated = existing.is_too_new or not (
+        existing.confines_files or existing.specification.runs_on.allows_any
+    )
+    if has_changes or values or removed or release != "keep" or is_outdated:
         _check_access_unchanged(call, existing)
         _check_mounts_unchanged(body, core.catalog.service(existing.id), settings.specification)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
         written = await call.submit(
             UpdateService(
-                existing.id, settings, after_failure, texts, removed, release, secrets_by_command=False
+                existing.id,
+                settings,
+                after_failure,
+                texts,
+                removed,
+                release,
+                secrets_by_command=False,
+                is_deploy=True,
             )
         )
     changes = describe_changes(call, existing)
@@ -916,8 +922,6 @@ async def _update_service(
     findings += _check_size(call, existing.id, existing.specification.volume)
     if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
         findings += _check_audience(call, existing.id)
-    else:
-        findings += warn_about_site_files(core.display_name(existing), settings.specification)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
         findings.append(warn_about_service(core.display_name(existing), kinds.SETTINGS_KEPT, text))
@@ -1015,7 +1019,6 @@ async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = parse_runs_on(call, call.body.runs_on)
     service = call.resolve_service()
-    _refuse_restricted_site(service.specification, runs_on)
     findings = await warn_about_allowed_nodes(call, service, runs_on)
     written: ServiceWritten = await call.submit(SetAllowedNodes(service.id, runs_on))
     return msgspec.structs.replace(_build_change_response(call, written), findings=findings)

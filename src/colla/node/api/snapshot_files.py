@@ -14,7 +14,7 @@ from colla.api.snapshots import (
 )
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId
+from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.api.snapshots import locate_snapshot
 from colla.node.api.volumes import READ_ERRORS
@@ -92,12 +92,14 @@ async def open_export(
     specification = definition.specification
     if specification.volume is not None:
         return node.snapshots.read(holder, request), specification.volume.stored_paths
-    return await open_program(node, specification.object, holder), PROGRAM_PATHS
+    return await open_program(node, request.service, specification.object, holder), PROGRAM_PATHS
 
 
-async def open_program(node: NodeComponents, program: ObjectId, holder: NodeId) -> AsyncIterator[FileChange]:
+async def open_program(
+    node: NodeComponents, service: ServiceId, program: ObjectId, holder: NodeId
+) -> AsyncIterator[FileChange]:
     """Fetch a service's deployed files, and return them as a tree in `PROGRAM_PATHS`."""
-    await node.files.ensure_local(program, holder)
+    await node.files.ensure_local(program, service, holder)
     return _read_program(node.objects, program)
 
 

@@ -42,7 +42,7 @@ from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.home_directory import has_managed_home, with_managed_home
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.own_login import needs_setup_marker, require_setup, warn_about_setup
 from colla.model.service import (
     Author,
@@ -63,8 +63,8 @@ from colla.model.volume import (
     unsent_writes_warning,
 )
 from colla.model.volume_layout import VolumeLayout
-from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
+from colla.node.api.deployed_files import create_with_files
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.key_values import open_spool, write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
@@ -625,7 +625,6 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         findings += await warn_about_allowed_nodes(call, service, settings.specification.runs_on)
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
         findings += _warn_about_restrictions(name, before, settings.specification)
-        findings += warn_about_site_files(name, settings.specification)
         if (service.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
             findings += (warn_about_setup(name),)
     changes = tuple(describe_changes(call, service))
@@ -671,7 +670,7 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     )
     tree = call.node.snapshot_service.read(node, service.id)
     written = await create_clone(
-        call, specification, service.origins, source, secrets, tree, status.size_bytes
+        call, service.id, specification, service.origins, source, secrets, tree, status.size_bytes
     )
     with open_spool(call.node) as key_file:
         keys = await save_current_key_values(key_file, call.core, call.node.files, service.id)
@@ -693,6 +692,7 @@ def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
 
 async def create_clone(
     call: ApiCall[Any],
+    original: ServiceId,
     specification: SignedSpecification,
     origins: SettingOrigins,
     source: str,
@@ -712,10 +712,11 @@ async def create_clone(
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
         specification = replace(specification, volume=replace(single, names=volume.names))
+    await call.node.files.ensure_local(specification.object, original, call.core.identity.node)
     await discard_unfinished(call, specification.name)
     origins = with_managed_home(SettingOrigins(), has_managed_home(origins))
-    written: ServiceWritten = await call.submit(
-        CreateService(specification, 1, False, origins, restore_source=source)
+    written, _ = await create_with_files(
+        call, CreateService(specification, 1, False, origins, restore_source=source)
     )
     clone = Service(written.service, specification, False, 1)
     try:

@@ -829,7 +829,7 @@ class BackupService:
             manifest = BackupManifest(service.id.hex(), specification, service.origins, values, missing)
             await tree.update_manifest(replace(manifest, has_key_values=not keys.is_empty))
             with self._objects.pinned(program := service.specification.object):
-                await self._files.ensure_local(program, holder)
+                await self._files.ensure_local(program, service.id, holder)
                 await self._objects.export(program, tree.files / PROGRAM, replace=True)
             members = MEMBERS if keys.is_empty else (*MEMBERS, KEY_VALUES)
             summary = await repository.back_up(

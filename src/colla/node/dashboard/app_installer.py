@@ -115,8 +115,8 @@ class LocalDeployApi:
     async def check_placement(self, request: PlacementCheckRequest) -> None:
         await check_placement(self._context, request)
 
-    async def put_object(self, path: Path) -> ObjectPutResponse:
-        request = ObjectPutRequest(str(await asyncio.to_thread(path.absolute)))
+    async def put_object(self, path: Path, *, transfer: str) -> ObjectPutResponse:
+        request = ObjectPutRequest(str(await asyncio.to_thread(path.absolute)), transfer=transfer)
         return await put_object(self._context, request)
 
     async def deploy(self, request: DeployRequest) -> ServiceChangeResponse:

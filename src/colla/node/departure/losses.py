@@ -29,6 +29,7 @@ from colla.core.volumes.status import find_possible_writers, is_draining
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.object_scope import ScopedObject
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE, format_size
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
@@ -373,7 +374,7 @@ class LossFinder:
                     )
         return found
 
-    async def list_last_objects(self) -> list[ObjectId]:
+    async def list_last_objects(self) -> list[ScopedObject]:
         """Return the members' objects that no staying node has, and that a node which goes may have."""
         core = self._core
         is_only_local = all(node == core.identity.node for node in self._gone)
@@ -389,11 +390,11 @@ class LossFinder:
             request = CountCopies(objects[first : first + step])
             counted: CopyCountResult = await self._node.core_client.submit(request)
             staying = self.list_staying_nodes()
-            for object_id, holders in counted.holders.items():
-                is_held = is_only_local or any(node in self._gone for node in holders)
-                may_be_held = is_any_offline and bool(self._name_uses([object_id]))
+            for wanted, holders in counted.by_scope.items():
+                is_held = any(node in self._gone for node in holders)
+                may_be_held = is_any_offline and bool(self._name_uses([wanted.object]))
                 if not any(node in staying for node in holders) and (is_held or may_be_held):
-                    found.append(object_id)
+                    found.append(wanted)
         return found
 
     def _name_uses(self, objects: Collection[ObjectId], except_for: Collection[str] = ()) -> list[str]:
@@ -404,11 +405,11 @@ class LossFinder:
         paths = [at.path for at in bindings if at.object in objects and not at.path.startswith(".")]
         return [*(f"the app {name}" for name in apps if name not in except_for), *map(repr, paths)]
 
-    def describe_objects(self, objects: Collection[ObjectId], lost: Collection[str] = ()) -> list[Loss]:
+    def describe_objects(self, objects: Collection[ScopedObject], lost: Collection[str] = ()) -> list[Loss]:
         """Return one loss for all of `objects`, if there are any. It does not name the apps `lost` again."""
         if not objects:
             return []
-        names = self._name_uses(dict.fromkeys(objects), lost)
+        names = self._name_uses({wanted.object for wanted in objects}, lost)
         text = f"The files of {_join_names(names)}." if names else "Stored programs and settings of apps."
         core = self._core
         offline = [node.id for node in core.membership.nodes() if not core.presence.is_present(node.id)]

@@ -205,14 +205,14 @@ class GroupDeparture:
                     self._received[key] = max(self._received.get(key, 0), replica.contents.disk_bytes)
         sizes = self._node.core.objects.repository.list_members_objects()
         unplaced = []
-        for object_id in await finder.list_last_objects():
+        for wanted in await finder.list_last_objects():
             holders: tuple[NodeId, ...] = ()
-            if finder.list_receivers() and object_id in sizes:
+            if finder.list_receivers() and wanted.object in sizes:
                 placed: ObjectPlaced = await self._submit(
-                    PlaceObject(object_id, sizes[object_id]), PLACE_TIMEOUT_S
+                    PlaceObject(wanted.object, sizes[wanted.object], scope=wanted.scope), PLACE_TIMEOUT_S
                 )
                 holders = placed.holders
             if not any(node in holders for node in finder.list_staying_nodes()):
-                unplaced.append(object_id)
+                unplaced.append(wanted)
         self._unplaced_count = len(unplaced)
         return [*volumes, *finder.describe_objects(unplaced, [loss.name for loss in volumes])]

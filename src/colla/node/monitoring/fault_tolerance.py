@@ -319,7 +319,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         *(
             node
             for service in active
-            for node in core.context.repositories_for(service.specification.object)[:2]
+            for node in core.context.repositories_for(service.specification.object, service.id)[:2]
         ),
     ]
     # Without services, only the ends of a relayed link have something to report.

@@ -2,12 +2,16 @@
 
 The store's directory contains `chunks/ab/abcd…` (one file per chunk, named by its BLAKE3 hash), `temporary/`,
 `quarantine/`, `held/` and `partial/`. The last two hold an empty marker file per object, named by its ID, so
-that one atomic rename marks an object complete.
+that one atomic rename marks an object complete. `scopes/OBJECT-SCOPE` is an empty file for each scope of a
+copy (see `colla.model.object_scope`), so that no bad sector can lose one. A copy without any such file is
+from release 0.2. `received/OBJECT-SCOPE` lists the chunks that an unfinished fetch has received.
 
 Invariants:
 - A file in `chunks/` is complete, because it was written elsewhere, synced and renamed.
 - A marker in `held/` becomes durable only after all chunks of its object.
 - Every read is verified, and a referenced chunk is never removed.
+- A fetch adds its scope only once each chunk was received for it, or is part of a copy that it may reuse. A
+  manifest that lists the hashes of another service's chunks therefore does not get those chunks.
 
 After a crash, `open` scans the directory and `sweep` removes the chunks that no object or unfinished upload
 references. Chunks of objects in `partial/` are retained so that their fetch can resume.
@@ -19,14 +23,16 @@ import contextlib
 import errno
 import itertools
 import os
+import re
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest, short_id
 from colla.model.manifest import (
@@ -44,6 +50,7 @@ from colla.model.manifest import (
     direct_chunks,
     file_count,
 )
+from colla.model.object_scope import SHARED, UNSCOPED, ObjectScope, ScopedObject, covers
 from colla.node.storage.durable_files import (
     read_file_bytes,
     remove_tree,
@@ -58,6 +65,11 @@ DISK_RESERVE_BYTES = 512 * 1024 * 1024
 """A new object is refused if it would leave less free disk space than this for the rest of the system."""
 DISK_RESERVE_SHARE = 0.02
 """The reserve on a small disk. Volumes leave no more than that free, and must not block every deploy."""
+UNFINISHED_FETCHES_MAX = 8
+"""For how many scopes of one object an interrupted fetch can resume."""
+_NO_SCOPE = b"none"
+"""Names the scope file of a copy that has begun without a scope."""
+_HEX = re.compile("(?:[0-9a-f]{2})*")
 _OVERLOAD_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """The read errors that say nothing about a chunk, and that other nodes can cause."""
 
@@ -172,6 +184,8 @@ class LocalObject:
         size: The size of its content in bytes.
         chunks_known: Whether `chunks` lists all chunks, which requires all of its manifests.
         chunks: The size in bytes of each known chunk, including manifests.
+        scopes: For whom this node holds it. An upload has none until it is deployed.
+        received: For the scope of each unfinished fetch, the chunks that have arrived.
     """
 
     object: ObjectId
@@ -180,6 +194,8 @@ class LocalObject:
     files: int = 0
     chunks_known: bool = False
     chunks: dict[ChunkId, int] = field(default_factory=dict)
+    scopes: tuple[ObjectScope, ...] = ()
+    received: dict[ObjectScope, set[ChunkId]] = field(default_factory=dict)
 
 
 class ChunkIndex:
@@ -243,6 +259,21 @@ class ChunkIndex:
             Chunk(chunk, size) for chunk, size in local_object.chunks.items() if chunk not in self.present
         ]
 
+    def list_unproven(
+        self, local_object: LocalObject, scope: ObjectScope, reusable: Collection[ObjectScope]
+    ) -> list[Chunk]:
+        """Return the object's chunks that are on disk, but that a fetch for `scope` must still receive."""
+        if covers(local_object.scopes, scope):
+            return []
+        unproven = (local_object.chunks.keys() & self.present.keys()) - local_object.received.get(
+            scope, set()
+        )
+        trusted = {scope, SHARED, UNSCOPED, *reusable}
+        for other in self.objects.values() if unproven else ():
+            if not trusted.isdisjoint(other.scopes):
+                unproven.difference_update(other.chunks)
+        return [Chunk(chunk, size) for chunk, size in local_object.chunks.items() if chunk in unproven]
+
     def objects_using(self, chunk: ChunkId) -> list[LocalObject]:
         """Return the objects that contain the chunk."""
         return [local_object for local_object in self.objects.values() if chunk in local_object.chunks]
@@ -283,6 +314,7 @@ class ChunkStore:
                 remove_tree(left)
             self._find_chunks()
             corruptions = self._find_objects()
+            self._find_scopes()
         for corruption in corruptions:
             self._on_corruption(corruption)
 
@@ -312,6 +344,28 @@ class ChunkStore:
                 local_object = LocalObject(ObjectId(found), name == "held")
                 corruptions += self._find_object(local_object)
         return corruptions
+
+    def _list_scope_files(self, directory: str) -> Iterator[tuple[LocalObject, ObjectScope, Path]]:
+        """Yield the files in a directory that name an object and a scope, and delete stale ones."""
+        for path in sorted(self.directory.glob(f"{directory}/*")):
+            name, _, scope = path.name.partition("-")
+            local_object = self._index.objects.get(ObjectId(_parse_name(name) or b""))
+            if local_object is None or not _HEX.fullmatch(scope):
+                path.unlink()
+            else:
+                yield local_object, bytes.fromhex(scope), path
+
+    def _find_scopes(self) -> None:
+        found: dict[ObjectId, list[ObjectScope]] = {}
+        for local_object, scope, _ in self._list_scope_files("scopes"):
+            found.setdefault(local_object.object, []).append(scope)
+        for object_id, local_object in self._index.objects.items():
+            local_object.scopes = tuple(
+                scope for scope in found.get(object_id, [UNSCOPED]) if scope != _NO_SCOPE
+            )
+        for local_object, scope, path in self._list_scope_files("received"):
+            with ignore_bad_sectors():  # The fetch then starts over.
+                local_object.received[scope] = set(split_chunk_ids(path.read_bytes()))
 
     def _find_object(self, local_object: LocalObject) -> list[ChunkCorruption]:
         with self._lock:
@@ -465,19 +519,38 @@ class ChunkStore:
         with self._lock, translate_disk_errors(self.directory):
             if object_id in self._index.objects:
                 return False
+            self._write_scopes(LocalObject(object_id, False), ())
             marker = self._marker(object_id, complete=False)
             marker.touch(mode=0o600)
             sync_directory(marker.parent)
             self._register(object_id)
             return True
 
-    def missing(self, object_id: ObjectId) -> list[Chunk]:
+    def note_received(self, wanted: ScopedObject, chunk: ChunkId) -> None:
+        """Record that a fetch has received a chunk. If a power failure loses that, it is fetched again."""
+        with self._lock, translate_disk_errors(self.directory):
+            local_object = self._require_object(wanted.object)
+            received = local_object.received
+            if wanted.scope not in received and len(received) >= UNFINISHED_FETCHES_MAX:
+                self._forget_received(local_object, next(iter(received)))
+            path = self._scope_path("received", *wanted)
+            path.parent.mkdir(exist_ok=True)
+            with path.open("ab") as file:
+                file.write(chunk)
+            received.setdefault(wanted.scope, set()).add(chunk)
+
+    def missing(
+        self, object_id: ObjectId, scope: ObjectScope | None = None, reusable: Collection[ObjectScope] = ()
+    ) -> list[Chunk]:
         """Return the chunks of an object to download next, or an empty list if none is missing.
 
         An object's manifest is the chunk that lists its other chunks, so it is returned first, with size 0
         for unknown. Then come any further manifests of a large directory, and then the data. Call this again
         after each download.
 
+        Args:
+            scope: The scope of the fetch. A stored chunk then counts only if the scope could already read it.
+            reusable: Further scopes whose chunks count.
         Raises:
             BadManifestError: The object's manifest is invalid.
             ObjectIncompleteError: `begin` was not called for the object.
@@ -490,10 +563,23 @@ class ChunkStore:
         with self._lock:
             missing = self._index.missing(local_object)
             self._check_limit(sum(chunk.size for chunk in missing))
-        return missing
+            unproven = [] if scope is None else self._index.list_unproven(local_object, scope, reusable)
+        return self._limit_to_manifests(object_id, missing + unproven) if unproven else missing
 
-    def finish(self, object_id: ObjectId) -> LocalObject:
-        """Durably mark the object as complete and return its local state.
+    def _limit_to_manifests(self, object_id: ObjectId, chunks: list[Chunk]) -> list[Chunk]:
+        """Return the manifests among `chunks`, if any. A request for more would reveal their content."""
+        if top := [chunk for chunk in chunks if chunk.id == ChunkId(object_id)]:
+            return top
+        manifest = self.manifest(object_id)
+        parts = (
+            {part.manifest.id for part in manifest.parts} if isinstance(manifest, PartsManifest) else set()
+        )
+        return [chunk for chunk in chunks if chunk.id in parts] or chunks
+
+    def finish(
+        self, object_id: ObjectId, scope: ObjectScope | None = None, reusable: Collection[ObjectScope] = ()
+    ) -> LocalObject:
+        """Durably mark the object as complete, add the `scope` of its fetch, and return its local state.
 
         Raises:
             ObjectIncompleteError: Chunks are missing.
@@ -501,7 +587,7 @@ class ChunkStore:
         """
         with self._lock:
             local_object = self._require_object(object_id)
-        if self.missing(object_id):
+        if self.missing(object_id, scope, reusable):
             raise ObjectIncompleteError(object_id)
         for chunk, size in local_object.chunks.items():
             if size != self._index.present.get(chunk):
@@ -514,10 +600,25 @@ class ChunkStore:
                 raise ObjectIncompleteError(object_id)
             if not local_object.complete:
                 self._move_marker(local_object, complete=True)
+            if scope is not None:
+                if not covers(local_object.scopes, scope):
+                    self.change_scopes(object_id, (scope,))
+                self._forget_received(local_object, scope)
         return local_object
 
-    def complete_put(self, built: BuiltObject) -> None:
-        """Durably register an object that was just built from local files as complete.
+    def change_scopes(
+        self, object_id: ObjectId, added: Collection[ObjectScope], removed: Collection[ObjectScope] = ()
+    ) -> LocalObject:
+        """Durably change the scopes of a copy, without any proof. Raises `ObjectIncompleteError`."""
+        with self._lock, translate_disk_errors(self.directory):
+            local_object = self._require_object(object_id)
+            scopes = tuple(sorted({*local_object.scopes, *added}.difference(removed)))
+            if scopes != local_object.scopes:
+                self._write_scopes(local_object, scopes)
+            return local_object
+
+    def complete_put(self, built: BuiltObject, scopes: Collection[ObjectScope] = ()) -> LocalObject:
+        """Durably register an object that was just built from local files as complete, and add `scopes`.
 
         The caller must have added all of its chunks and must still hold references to them.
 
@@ -529,7 +630,11 @@ class ChunkStore:
             if registered:
                 self._register(built.object)
         try:
+            if registered:  # The marker must not exist without a scope file.
+                with self._lock, translate_disk_errors(self.directory):
+                    self._write_scopes(self._require_object(built.object), tuple(sorted(scopes)))
             self.finish(built.object)
+            return self.change_scopes(built.object, scopes)
         except BaseException:
             if registered:
                 self.delete(built.object)
@@ -548,6 +653,10 @@ class ChunkStore:
             marker = self._marker(object_id, local_object.complete)
             marker.unlink(missing_ok=True)
             sync_directory(marker.parent)
+            for scope in (*local_object.scopes, _NO_SCOPE):
+                self._scope_path("scopes", object_id, scope).unlink(missing_ok=True)
+            for scope in list(local_object.received):
+                self._forget_received(local_object, scope)
         for chunk in local_object.chunks:
             self.release(chunk)
         return True
@@ -561,6 +670,17 @@ class ChunkStore:
         """Return whether all chunks of the object are stored here."""
         local_object = self._index.objects.get(object_id)
         return local_object is not None and local_object.complete
+
+    def get_scopes(self, object_id: ObjectId) -> tuple[ObjectScope, ...]:
+        """Return the scopes of this node's copy of an object, or none if it has no copy."""
+        local_object = self._index.objects.get(object_id)
+        return local_object.scopes if local_object else ()
+
+    def list_objects_with(self, chunks: Collection[ChunkId]) -> list[LocalObject]:
+        """Return the objects that contain any of `chunks`."""
+        with self._lock:
+            objects = self._index.objects.values()
+            return [found for found in objects if not found.chunks.keys().isdisjoint(chunks)]
 
     def present_bytes(self) -> int:
         """Return the total size of all stored chunks, in bytes."""
@@ -716,12 +836,40 @@ class ChunkStore:
         sync_directory(source.parent)
         local_object.complete = complete
 
+    def _write_scopes(self, local_object: LocalObject, scopes: tuple[ObjectScope, ...]) -> None:
+        """Durably set the scopes. New files come first, so that no crash leaves an object without any."""
+        directory = self.directory / "scopes"
+        if not directory.exists():
+            directory.mkdir()
+            sync_directory(self.directory)
+        for scope in scopes or (_NO_SCOPE,):
+            self._scope_path("scopes", local_object.object, scope).touch(mode=0o600)
+        sync_directory(directory)
+        if removed := set(local_object.scopes).difference(scopes):
+            for scope in removed:
+                self._scope_path("scopes", local_object.object, scope).unlink(missing_ok=True)
+            sync_directory(directory)
+        local_object.scopes = scopes
+
+    def _forget_received(self, local_object: LocalObject, scope: ObjectScope) -> None:
+        local_object.received.pop(scope, None)
+        self._scope_path("received", local_object.object, scope).unlink(missing_ok=True)
+
+    def _scope_path(self, directory: str, object_id: ObjectId, scope: ObjectScope) -> Path:
+        return self.directory / directory / f"{object_id.hex()}-{scope.hex()}"
+
     def _marker(self, object_id: ObjectId, complete: bool) -> Path:
         return self.directory / ("held" if complete else "partial") / object_id.hex()
 
     def _path(self, chunk: ChunkId) -> Path:
         name = chunk.hex()
         return self.directory / "chunks" / name[:2] / name
+
+
+def split_chunk_ids(data: bytes) -> Iterator[ChunkId]:
+    """Yield the IDs in a journal of chunks, without an incomplete last one."""
+    for start in range(0, len(data) - KEY_BYTES + 1, KEY_BYTES):
+        yield ChunkId(data[start : start + KEY_BYTES])
 
 
 def _parse_name(name: str) -> bytes | None:

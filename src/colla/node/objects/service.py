@@ -53,7 +53,8 @@ from colla.model.compatibility import too_new_error
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId
-from colla.model.service import SecretText, WrappedKey
+from colla.model.object_scope import SHARED, ObjectScope, ScopedObject
+from colla.model.service import SecretText, Service, WrappedKey
 from colla.model.text import ELSEWHERE
 from colla.node.objects import (
     ChunkMissingError,
@@ -314,7 +315,7 @@ class PutOptions(msgspec.Struct, frozen=True):
     """The parameters for storing a local file or directory in the group as a content-addressed object.
 
     Attributes:
-        name: The object's name in the group. If it is empty, the object is stored without one, for a service.
+        name: The object's name in the group. If it is empty, the object is stored without one.
         encrypted_for: The members who can decrypt it, by name. Empty means the whole group, and None means no
             encryption.
         replace: Overwrite the name even if another member owns it.
@@ -324,6 +325,7 @@ class PutOptions(msgspec.Struct, frozen=True):
         transfer: An ID of the caller's choice, for tracking progress and canceling.
         by_workload: Whether a service's program stores it. Such uploads do not use up the owner's transfers.
         operation: Can cancel the upload until the name is written.
+        stays_local: Whether no other node gets it yet, because it is for a service (see `place_files`).
     """
 
     path: Path
@@ -335,6 +337,7 @@ class PutOptions(msgspec.Struct, frozen=True):
     transfer: str = ""
     by_workload: bool = False
     operation: ApiOperation = msgspec.field(default_factory=ApiOperation)
+    stays_local: bool = False
 
 
 class PutResult(msgspec.Struct, frozen=True):
@@ -414,7 +417,7 @@ class ObjectService:
             self._core().objects.programs.check_write(service, normalize_path(options.name))
         if options.encrypted_for is not None:
             self._members(options.encrypted_for)
-        dedup_key = ("put", options.path, options.name, options.encrypted_for)
+        dedup_key = ("put", options.path, options.name, options.encrypted_for, options.stays_local)
         transfer = ObjectTransfer(
             options.transfer,
             "put",
@@ -435,13 +438,16 @@ class ObjectService:
             transfer.on_progress,
             encrypted=options.encrypted_for is not None or service is not None,
             exclude=options.exclude,
+            scopes=() if options.stays_local else (SHARED,),
         )
+        self._post(ObjectStored(stored.object, stored.size, scopes=stored.scopes))
+        if options.stays_local:
+            return PutResult(stored, ObjectPlaced(0, 0, ()))
         with self._objects.pinned(stored.object):
             transfer.object = stored.object
             transfer.enter_phase(COPYING, stored.size)
-            self._post(ObjectStored(stored.object, stored.size))
             placed: ObjectPlaced = await self._submit(
-                PlaceObject(stored.object, stored.size, service), PLACE_TIMEOUT_S
+                PlaceObject(stored.object, stored.size, service, SHARED), PLACE_TIMEOUT_S
             )
             if not options.name:
                 return PutResult(stored, placed)
@@ -463,6 +469,36 @@ class ObjectService:
                 NameObject(binding, options.expected, options.replace, key)
             )
         return PutResult(stored, placed, written.copies)
+
+    async def place_files(self, service: Service, transfer_id: str = "") -> ObjectPlaced:
+        """Make a local object the files of `service`, and copy it to nodes that may run that service.
+
+        This grants the service whatever is on this node's disk, so only a local user may ask for it.
+
+        Args:
+            service: The service as it is about to be published.
+            transfer_id: An ID of the caller's choice, for tracking progress and canceling.
+
+        Raises:
+            CollaError: `object_incomplete` if this node does not have the object, or `disk_full`.
+        """
+        object_id = service.specification.object
+        transfer = ObjectTransfer(transfer_id, "put", service.name, COPYING, object=object_id)
+
+        async def work(running: ObjectTransfer) -> ObjectPlaced:
+            with self._objects.pinned(object_id):
+                if not self._objects.has(object_id):
+                    raise ObjectIncompleteError(object_id)
+                stored = await self._objects.change_scopes(object_id, (service.id,))
+                running.enter_phase(COPYING, stored.size)
+                self._post(ObjectStored(object_id, stored.size, scopes=stored.scopes))
+                request = PlaceObject(object_id, stored.size, scope=service.id, planned=service)
+                placed: ObjectPlaced = await self._submit(request, PLACE_TIMEOUT_S)
+                return placed
+
+        dedup_key = ("place", object_id, service.id, service.specification.runs_on)
+        done: ObjectPlaced = await self.transfers.run(dedup_key, transfer, work)
+        return done
 
     def _wrap_key(
         self, stored: StoredObject, encrypted_for: tuple[str, ...] | None
@@ -556,11 +592,12 @@ class ObjectService:
 
     async def _fetch_version(self, version: ObjectNameVersion, transfer: ObjectTransfer) -> None:
         """Fetch the chunks of this version that are missing locally."""
-        await self.ensure_local(version.object, version.node, transfer.on_progress)
+        await self.ensure_local(version.object, SHARED, version.node, transfer.on_progress)
 
     async def ensure_local(
         self,
         object_id: ObjectId,
+        scope: ObjectScope,
         author: NodeId,
         progressed: Callable[[TransferProgress], None] = lambda progress: None,
         *,
@@ -569,6 +606,7 @@ class ObjectService:
         """Download an object's missing chunks from other nodes, unless this node already has all of them.
 
         Args:
+            scope: For whom it is needed. A copy that is here for another scope does not count.
             author: The node that first stored the object. It is asked after the nodes that should hold a
                 copy, and before the other online nodes.
             progressed: Called with the progress of the download.
@@ -577,24 +615,25 @@ class ObjectService:
         Raises:
             CollaError: `fetch_failed`, `object_lost` or `disk_full`.
         """
-        if self._objects.has(object_id):
+        if self._objects.has_for(object_id, scope):
             return
         found: CopyCountResult = await self._submit(CountCopies((object_id,)))
         core = self._core()
-        likely = (*found.holders.get(object_id, ()), *core.context.repositories_for(object_id))
+        likely = (*found.holders.get(object_id, ()), *core.context.repositories_for(object_id, scope))
         holders = list(dict.fromkeys((*likely, author, *core.presence.present())))[:HOLDERS_MAX]
 
         try:
-            fetched = await self._fetches.fetch(object_id, holders, progressed)
+            fetched = await self._fetches.fetch(ScopedObject(object_id, scope), holders, progressed)
         except BaseException as error:
-            self._post(PartialObjectLeft(object_id))
+            if not self._objects.has(object_id):
+                self._post(PartialObjectLeft(object_id))
             nothing_received = isinstance(error, FetchFailedError) and not any(
                 holder.chunks for holder in error.holders
             )
-            if nothing_received and not found.holders.get(object_id):
+            if nothing_received and not found.by_scope.get(ScopedObject(object_id, scope)):
                 raise core.objects.repository.loss_error(object_id) from error
             raise
-        self._post(ObjectStored(object_id, fetched.size, is_own))
+        self._post(ObjectStored(object_id, fetched.size, is_own, fetched.scopes))
 
     def get_version(self, name: str, object_id: ObjectId = NO_OBJECT) -> ObjectNameVersion:
         """Look up which stored content the object name `name` refers to, without downloading anything.

@@ -24,7 +24,7 @@ import threading
 import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
@@ -48,12 +48,14 @@ from colla.model.manifest import (
     file_slices,
     is_directory_marker,
 )
+from colla.model.object_scope import SHARED, ObjectScope, ScopedObject, covers
 from colla.node.objects.chunk_store import (
     ChunkCorruption,
     ChunkMissingError,
     ChunkStore,
     CorruptChunkError,
     LocalObject,
+    split_chunk_ids,
 )
 from colla.node.objects.materializer import (
     ChunkSink,
@@ -107,6 +109,7 @@ class StoredObject(msgspec.Struct, frozen=True):
     Attributes:
         size: The stored size in bytes, after any encryption.
         files: The number of files.
+        scopes: All scopes that the copy has now.
         content_bytes: The size of the original files. It is set only by an upload, as are the remaining
             fields.
         key: The symmetric key of an encrypted object, or empty.
@@ -115,9 +118,14 @@ class StoredObject(msgspec.Struct, frozen=True):
     object: ObjectId
     size: int
     files: int
+    scopes: tuple[ObjectScope, ...] = ()
     content_bytes: int = 0
     key: bytes = b""
     is_directory: bool = False
+
+
+def _describe(local_object: LocalObject) -> StoredObject:
+    return StoredObject(local_object.object, local_object.size, local_object.files, local_object.scopes)
 
 
 # -- puts ----------------------------------------------------------------------------------------------------
@@ -218,7 +226,7 @@ class PutJournals:
                     continue
                 chunks: dict[ChunkId, None] = {}
                 with ignore_bad_sectors():  # The upload then stores its chunks again.
-                    chunks = dict.fromkeys(_entries(path.read_bytes()))
+                    chunks = dict.fromkeys(split_chunk_ids(path.read_bytes()))
                 for chunk in chunks:
                     self._chunk_store.retain(chunk)
                 self._journals[path.name] = PutJournal(path, self._chunk_store, chunks)
@@ -279,11 +287,6 @@ class PutJournals:
             journal.drop()
 
 
-def _entries(data: bytes) -> Iterator[ChunkId]:
-    for start in range(0, len(data) - KEY_BYTES + 1, KEY_BYTES):
-        yield ChunkId(data[start : start + KEY_BYTES])
-
-
 def _modified_s(path: Path, now_s: float) -> float:
     try:
         return path.stat().st_mtime
@@ -317,7 +320,9 @@ class PutOperation:
         """Ask `run` to stop storing files at the next chunk. Storing the same path again resumes it."""
         self._stopped.set()
 
-    def run(self, path: Path, encrypted: bool, exclude: ExcludeFilter | None) -> StoredObject:
+    def run(
+        self, path: Path, encrypted: bool, exclude: ExcludeFilter | None, scopes: Collection[ObjectScope]
+    ) -> StoredObject:
         """Store the file or directory at `path` on this node as one object, split into chunks. Blocking.
 
         An interrupted earlier attempt for the same path is resumed.
@@ -349,8 +354,9 @@ class PutOperation:
                 return split_into_chunks(is_directory, files, sink)
 
             built = self._store(split, journal, total_bytes)
+            held = self._chunk_store.complete_put(built, scopes).scopes
             count = sum(not is_directory_marker(file.path, file.size) for file in files)
-            return StoredObject(built.object, built.size, count, total_bytes, key, is_directory)
+            return StoredObject(built.object, built.size, count, held, total_bytes, key, is_directory)
         except CollaError as error:
             resumable = error.code not in NON_RESUMABLE_CODES
             raise
@@ -382,7 +388,6 @@ class PutOperation:
             for future in writing:
                 # After a failure, pending writes must finish before their chunks are released.
                 future.exception()
-        self._chunk_store.complete_put(built)
         return built
 
     def _report(self, done_bytes: int, total_bytes: int) -> None:
@@ -486,6 +491,7 @@ class ObjectStore:
         *,
         encrypted: bool = False,
         exclude: ExcludeFilter | None = None,
+        scopes: Collection[ObjectScope] = (SHARED,),
     ) -> StoredObject:
         """Store a file's contents, or all files in a directory, as one object.
 
@@ -494,12 +500,13 @@ class ObjectStore:
         Args:
             encrypted: Encrypt the object with a new content key, which is returned in the result.
             exclude: Selects files of a directory to skip.
+            scopes: For whom the copy is, in addition to the scopes that it has if it exists.
 
         Raises:
             CollaError: An error of `scan`, `quota_exceeded` or `disk_full`.
         """
         put = PutOperation(self._chunk_store, self._put_journals, self._writers, on_progress)
-        running = spawn_awaited(self._run(lambda: put.run(path, encrypted, exclude)))
+        running = spawn_awaited(self._run(lambda: put.run(path, encrypted, exclude, scopes)))
         self._puts[put] = None
         try:
             return await wait_shielded(running)
@@ -516,6 +523,20 @@ class ObjectStore:
     def has(self, object_id: ObjectId) -> bool:
         """Return whether the object is completely stored here, without verifying its data."""
         return self._chunk_store.is_complete(object_id)
+
+    def has_for(self, object_id: ObjectId, scope: ObjectScope) -> bool:
+        """Return whether the object is completely stored here, and may be used for `scope`."""
+        return self.has(object_id) and covers(self._chunk_store.get_scopes(object_id), scope)
+
+    async def change_scopes(
+        self, object_id: ObjectId, added: Collection[ObjectScope], removed: Collection[ObjectScope] = ()
+    ) -> StoredObject:
+        """Change for whom this node holds its copy. Never do so because another node asks for it."""
+        return _describe(await self._run(lambda: self._chunk_store.change_scopes(object_id, added, removed)))
+
+    async def list_objects_with(self, chunks: Collection[ChunkId]) -> list[LocalObject]:
+        """Return the objects that contain any of `chunks`. The caller must not modify them."""
+        return await self._run(lambda: self._chunk_store.list_objects_with(chunks))
 
     def has_chunk(self, chunk: ChunkId) -> bool:
         """Return whether the chunk is stored here, without verifying it."""
@@ -712,31 +733,36 @@ class ObjectStore:
         """
         return await self._run(lambda: self._chunk_store.begin(object_id))
 
-    async def missing_chunks(self, object_id: ObjectId) -> list[Chunk]:
+    async def missing_chunks(
+        self, wanted: ScopedObject, reusable: Collection[ObjectScope] = ()
+    ) -> list[Chunk]:
         """Return the object's chunks to fetch next, or an empty list if it is complete.
 
         Manifests come before data chunks, so call this again after fetching the result. Call `begin_fetch`
-        first.
+        first. `ChunkStore.missing` describes `reusable`.
         """
-        return await self._run(lambda: self._chunk_store.missing(object_id))
+        return await self._run(lambda: self._chunk_store.missing(*wanted, reusable))
 
-    async def add_chunk(self, piece: ChunkData) -> bool:
-        """Write a downloaded chunk, whose hash the caller has verified, to disk.
+    async def add_chunk(self, wanted: ScopedObject, piece: ChunkData) -> bool:
+        """Write a chunk that was downloaded for `wanted`, and whose hash the caller has verified, to disk.
 
         Returns False if it was discarded because no object needs it anymore. Raises `ObjectLimitError` if
         it does not fit.
         """
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._writers, self._chunk_store.add, piece.id, piece.data)
 
-    async def finish_fetch(self, object_id: ObjectId) -> StoredObject:
+        def add() -> bool:
+            if not self._chunk_store.add(piece.id, piece.data):
+                return False
+            self._chunk_store.note_received(wanted, piece.id)
+            return True
+
+        return await asyncio.get_running_loop().run_in_executor(self._writers, add)
+
+    async def finish_fetch(
+        self, wanted: ScopedObject, reusable: Collection[ObjectScope] = ()
+    ) -> StoredObject:
         """Mark a fetched object as complete. Raises `ObjectIncompleteError` or `BadManifestError`."""
-
-        def finish() -> StoredObject:
-            local_object = self._chunk_store.finish(object_id)
-            return StoredObject(object_id, local_object.size, local_object.files)
-
-        return await self._run(finish)
+        return _describe(await self._run(lambda: self._chunk_store.finish(*wanted, reusable)))
 
     async def _run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._jobs, work)

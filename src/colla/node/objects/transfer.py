@@ -3,7 +3,8 @@
 The client opens a stream and sends any number of `ChunkRequest`s as length-prefixed MessagePack frames. The
 server answers each chunk in order, either with `ChunkFound` followed by the raw bytes or with
 `ChunkNotFound`. A manifest is requested like any other chunk, because the object's ID is its hash. The client
-ends the stream first. The link layer handles authorization: only members' nodes can open streams.
+ends the stream first. Only the group's nodes can open streams. A chunk that the peer may not read for the
+request's scope counts as not found.
 
 A fetch proceeds in stages: the manifest, the manifests of any parts, then the data chunks. As in BitTorrent,
 several holders are used at once, each with pipelined requests. A holder that fails, stalls or sends wrong
@@ -22,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Protocol
 
@@ -31,6 +32,7 @@ from msgspec import Meta
 
 from colla.model.ids import KEY_BYTES, NodeId, ObjectId, digest
 from colla.model.manifest import CHUNK_BYTES_MAX, BadManifestError, Chunk, ChunkData, ChunkId
+from colla.model.object_scope import SHARED, UNSCOPED, ObjectScope, ScopedObject
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, encode_frame
 from colla.node.objects.chunk_store import (
@@ -77,9 +79,10 @@ _Id = Annotated[ChunkId, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class ChunkRequest(msgspec.Struct, frozen=True, array_like=True, tag="want"):
-    """Asks a peer to send these chunks, in this order."""
+    """Asks a peer to send these chunks, in this order, from its copies for `scope`."""
 
     chunks: Annotated[tuple[_Id, ...], Meta(min_length=1, max_length=CHUNKS_PER_REQUEST_MAX)]
+    scope: ObjectScope = UNSCOPED
 
 
 class ChunkFound(msgspec.Struct, frozen=True, array_like=True, tag="found"):
@@ -129,15 +132,25 @@ class ServeResult:
     violation: str = ""
 
 
-async def serve_objects(stream: LinkStream, source: ChunkSource) -> ServeResult:
-    """Serve a peer's chunk requests until it ends the stream, violates the protocol or disconnects."""
+async def serve_objects(
+    stream: LinkStream,
+    source: ChunkSource,
+    authorize: Callable[[ChunkRequest], Awaitable[Collection[ChunkId]]],
+) -> ServeResult:
+    """Serve a peer's chunk requests until it ends the stream, violates the protocol or disconnects.
+
+    Args:
+        authorize: Returns those chunks of a request that the peer may read.
+    """
     served = ServeResult()
     try:
         reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_BYTES)
         while await reader.has_more(IDLE_TIMEOUT_S):
             request = await reader.read_frame(_request_decoder, REQUEST_BYTES_MAX)
+            permitted = await authorize(request)
             for chunk in request.chunks:
-                await _send_chunk(stream, source, chunk, served)
+                data = await _read_chunk(source, chunk) if chunk in permitted else None
+                await _send_chunk(stream, chunk, data, served)
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             await stream.finish()
     except FrameError as error:
@@ -155,15 +168,20 @@ async def serve_objects(stream: LinkStream, source: ChunkSource) -> ServeResult:
     return served
 
 
-async def _send_chunk(stream: LinkStream, source: ChunkSource, chunk: ChunkId, served: ServeResult) -> None:
+async def _read_chunk(source: ChunkSource, chunk: ChunkId) -> bytes | None:
+    try:
+        return await source.read_chunk(chunk)
+    except ChunkMissingError, CorruptChunkError:
+        # The store has already reported any corruption. To the peer, the chunk is simply missing.
+        return None
+
+
+async def _send_chunk(stream: LinkStream, chunk: ChunkId, data: bytes | None, served: ServeResult) -> None:
     async def write(data: bytes) -> None:
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             await stream.write(data)
 
-    try:
-        data = await source.read_chunk(chunk)
-    except ChunkMissingError, CorruptChunkError:
-        # The store has already reported any corruption. To the peer, the chunk is simply missing.
+    if data is None:
         served.not_held += 1
         await write(encode_frame(ChunkNotFound(chunk)))
         return
@@ -185,6 +203,7 @@ class FetchResult(msgspec.Struct, frozen=True):
         size: The size of the object's content in bytes.
         received_bytes: The bytes that were actually transferred.
         holders: What each contacted node supplied.
+        scopes: All scopes that the copy has now.
     """
 
     object: ObjectId
@@ -192,6 +211,7 @@ class FetchResult(msgspec.Struct, frozen=True):
     files: int
     received_bytes: int
     holders: tuple[HolderOutcome, ...]
+    scopes: tuple[ObjectScope, ...]
 
 
 async def fetch_object(
@@ -201,10 +221,13 @@ async def fetch_object(
     store: ObjectStore,
     on_progress: OnProgress | None = None,
     chunks_in_flight: int = CHUNKS_IN_FLIGHT,
+    *,
+    scope: ObjectScope = SHARED,
+    reusable: Collection[ObjectScope] = (),
 ) -> FetchResult:
     """Download an object into `store` from the nodes `holders`, in order and up to four at a time.
 
-    Returns at once if the object is already stored.
+    Returns at once if the object is already stored for `scope`. `ChunkStore.missing` describes `reusable`.
 
     Raises:
         FetchFailedError: No holder can supply a missing chunk.
@@ -212,9 +235,8 @@ async def fetch_object(
         CollaError: The store fails, for example with `quota_exceeded` or `disk_full`.
     """
     is_new = await store.begin_fetch(object_id)
-    fetch = _Fetch(
-        object_id, holders, open_stream, store, on_progress, min(chunks_in_flight, CHUNKS_PER_REQUEST_MAX)
-    )
+    window = min(chunks_in_flight, CHUNKS_PER_REQUEST_MAX)
+    fetch = _Fetch(ScopedObject(object_id, scope), reusable, holders, open_stream, store, on_progress, window)
     try:
         return await fetch.run()
     except BadManifestError:
@@ -264,14 +286,16 @@ class _HolderDroppedError(Exception):
 class _Fetch:
     def __init__(
         self,
-        object_id: ObjectId,
+        target: ScopedObject,
+        reusable: Collection[ObjectScope],
         holders: Sequence[NodeId],
         open_stream: OpenStream,
         store: ObjectStore,
         on_progress: OnProgress | None,
         chunks_in_flight: int,
     ) -> None:
-        self._object = object_id
+        self._target = target
+        self._reusable = reusable
         self._untried = deque(dict.fromkeys(holders))
         self._open_stream = open_stream
         self._store = store
@@ -294,9 +318,9 @@ class _Fetch:
     async def run(self) -> FetchResult:
         """Fetch the object stage by stage. See `fetch_object`."""
         try:
-            while missing := await self._store.missing_chunks(self._object):
+            while missing := await self._store.missing_chunks(self._target, self._reusable):
                 await self._fetch_stage(missing)
-            stored = await self._store.finish_fetch(self._object)
+            stored = await self._store.finish_fetch(self._target, self._reusable)
             await self._end()
         finally:
             for task in self._tasks:
@@ -304,7 +328,9 @@ class _Fetch:
             # Let received chunks reach the disk even after a failure, so that the next fetch can skip them.
             await asyncio.gather(*self._tasks, *self._write_tasks, return_exceptions=True)
         outcomes = tuple(holder.outcome() for holder in self._holders)
-        return FetchResult(self._object, stored.size, stored.files, self._received_bytes, outcomes)
+        return FetchResult(
+            stored.object, stored.size, stored.files, self._received_bytes, outcomes, stored.scopes
+        )
 
     async def _fetch_stage(self, missing: list[Chunk]) -> None:
         """Fetch and store these chunks. Raises `FetchFailedError` or an error of the store."""
@@ -400,8 +426,9 @@ class _Fetch:
                 picked = await self._pick(holder, outstanding)
                 if picked:
                     outstanding.extend(picked)
+                    request = ChunkRequest(tuple(chunk.id for chunk in picked), self._target.scope)
                     async with asyncio.timeout(STALL_TIMEOUT_S):
-                        await stream.write(encode_frame(ChunkRequest(tuple(chunk.id for chunk in picked))))
+                        await stream.write(encode_frame(request))
                 elif not outstanding:
                     break
                 holder.awaiting_response = True
@@ -479,8 +506,8 @@ class _Fetch:
 
     async def _store_chunk(self, piece: ChunkData) -> None:
         try:
-            if not await self._store.add_chunk(piece):
-                raise ObjectIncompleteError(self._object)
+            if not await self._store.add_chunk(self._target, piece):
+                raise ObjectIncompleteError(self._target.object)
             self._done_bytes += len(piece.data)
             if self._on_progress is not None and self._total_bytes:
                 self._on_progress(
@@ -518,23 +545,27 @@ class ObjectFetcher:
         self._me = me
         self._store = store
         self._open_stream = open_stream
-        self._running: dict[ObjectId, _SharedFetch] = {}
+        self._running: dict[ScopedObject, _SharedFetch] = {}
 
     async def fetch(
-        self, object_id: ObjectId, holders: Iterable[NodeId], on_progress: OnProgress | None = None
+        self,
+        wanted: ScopedObject,
+        holders: Iterable[NodeId],
+        on_progress: OnProgress | None = None,
+        reusable: Collection[ObjectScope] = (),
     ) -> FetchResult:
         """Download an object from the nodes `holders` into the local store.
 
-        If it is already being fetched, wait for that download and ignore `holders`.
+        If it is already being fetched for that scope, wait for that download and ignore the other arguments.
 
         Raises:
             CollaError: `fetch_failed` if no node supplies a missing chunk, or an error of the store.
         """
-        running = self._running.get(object_id)
+        running = self._running.get(wanted)
         if running is None:
-            running = self._running[object_id] = _SharedFetch()
+            running = self._running[wanted] = _SharedFetch()
             others = [node for node in holders if node != self._me]
-            running.task = spawn_awaited(self._fetch(object_id, others, running.on_progress))
+            running.task = spawn_awaited(self._fetch(wanted, others, running.on_progress, reusable))
         assert running.task is not None
         running.waiting += 1
         if on_progress is not None:
@@ -549,13 +580,25 @@ class ObjectFetcher:
                 await self._end(running.task)
 
     async def _fetch(
-        self, object_id: ObjectId, holders: list[NodeId], on_progress: OnProgress
+        self,
+        wanted: ScopedObject,
+        holders: list[NodeId],
+        on_progress: OnProgress,
+        reusable: Collection[ObjectScope],
     ) -> FetchResult:
         try:
-            with self._store.pinned(object_id):
-                return await fetch_object(object_id, holders, self._open_stream, self._store, on_progress)
+            with self._store.pinned(wanted.object):
+                return await fetch_object(
+                    wanted.object,
+                    holders,
+                    self._open_stream,
+                    self._store,
+                    on_progress,
+                    scope=wanted.scope,
+                    reusable=reusable,
+                )
         finally:
-            del self._running[object_id]
+            del self._running[wanted]
 
     async def _end(self, task: asyncio.Task[FetchResult]) -> None:
         """Cancel a fetch that has no waiters left. The chunks received so far are retained."""

@@ -147,7 +147,7 @@ class ReleasePhaseRunner:
         core = self._core()
         name = core.node_name(core.identity.node)
         try:
-            await self._files.ensure_local(service.specification.object, core.identity.node)
+            await self._files.ensure_local(service.specification.object, service.id, core.identity.node)
         except CollaError as error:
             reason = f"{name} could not fetch the new files. {error.message}"
             raise ReleaseFailedError(reason, "node_failed") from None

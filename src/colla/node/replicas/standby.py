@@ -81,7 +81,7 @@ class StandbyPreparer:
         self,
         core: Callable[[], Core],
         replicas: ReplicaManager,
-        fetch: Callable[[ObjectId, NodeId], Awaitable[None]],
+        fetch: Callable[[ObjectId, ServiceId, NodeId], Awaitable[None]],
         post: Callable[[StandbysChanged], object],
     ) -> None:
         self._core = core
@@ -209,7 +209,7 @@ class StandbyPreparer:
         # A repair replaces files, which a program that may be launched at any moment would be using.
         repair = state.repair_due_s <= now().boot_s and not self._is_moving_here(service)
         try:
-            await self._fetch(specification.object, self._core().identity.node)
+            await self._fetch(specification.object, service.id, self._core().identity.node)
             state.size_bytes = await self._replicas.prepare_standby(specification, repair=repair)
         except (CollaError, OSError) as error:
             if str(error) != state.problem:

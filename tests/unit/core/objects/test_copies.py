@@ -294,9 +294,8 @@ class RepairHarness:
     def reconcile(self, holders: tuple[NodeId, ...], now: Instant = START, **more: object) -> list[ObjectId]:
         ranked = more.pop("ranked", ALL)
         wanted = more.pop("object", OBJECT)
-        return self.repair.reconcile(
-            [ObjectCopyCount(wanted, SIZE, ranked, holders, bool(more.get("in_use")))], now
-        )  # type: ignore[arg-type]
+        count = ObjectCopyCount(wanted, SIZE, ranked, holders, bool(more.get("in_use")))
+        return [partial.object for partial in self.repair.reconcile([count], now)]
 
     def on_request(self) -> list[NodeId]:
         effects = self.outbox.drain()

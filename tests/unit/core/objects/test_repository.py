@@ -26,7 +26,6 @@ from colla.core.objects.copies import (
 from colla.core.objects.names import ObjectNameBody, ObjectNames
 from colla.core.objects.repository import DiskShares
 from colla.core.objects.requests import (
-    CopyCountResult,
     CountCopies,
     NameObject,
     ObjectNamed,
@@ -39,6 +38,7 @@ from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, short_id
 from colla.model.keys import SecretKey
+from colla.model.object_scope import SHARED, ScopedObject
 
 ME = SecretKey(b"m" * 32)
 OBJECT = ObjectId(b"o" * 32)
@@ -67,7 +67,7 @@ class ObjectRequestHarness:
             config.copies,
             self.outbox,
             LocalObjects([], volume_bytes=lambda: 0),
-            lambda object_id: list(self.here),
+            lambda object_id, scope: list(self.here),
         )
         context = Context(
             identity=NodeIdentity(cast(Any, b"g" * 32), ME),
@@ -92,7 +92,11 @@ class ObjectRequestHarness:
             cast(RecordWriter, self),
             DiskShares(context, cast(Any, None), self.holdings),
             cast(Any, None),
+            cast(Any, self),
         )
+
+    def list_uses(self, object_id: ObjectId) -> list[ScopedObject]:
+        return [ScopedObject(object_id, SHARED)]
 
     def submit_for_request(
         self, request_id: int, topic: str, items: Sequence[Any], result: Callable[[int], Any], now: Instant
@@ -211,7 +215,7 @@ def test_copies_are_counted_on_expected_holders() -> None:
     world.counting.on_response(node(1), CopyQueryResponse((OBJECT,), nonce), NOW)
     assert answers(world.effects()) == []
     world.counting.on_response(node(2), CopyQueryResponse((), nonce), NOW)
-    assert answers(world.effects()) == [CopyCountResult({OBJECT: (node(1),)})]
+    assert [result.holders for result in answers(world.effects())] == [{OBJECT: (node(1),)}]
 
 
 def test_count_completes_despite_silent_node() -> None:
@@ -220,4 +224,4 @@ def test_count_completes_despite_silent_node() -> None:
     (wake,) = [e for e in world.effects() if isinstance(e, WakeAt)]
     for _ in range(2):
         world.counting.on_timer(cast(Any, wake.timer), 0.0, NOW)
-    assert answers(world.effects()) == [CopyCountResult({OBJECT: ()})]
+    assert [result.holders for result in answers(world.effects())] == [{OBJECT: ()}]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.node.link_streams import MemoryStream, stream_pair
+from support.node.object_bytes import permit_all
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkError
@@ -36,7 +37,7 @@ class FakeNetwork:
         return near
 
     async def _serve(self, node: NodeId, stream: MemoryStream) -> None:
-        self.served.append((node, await serve_objects(stream, self.stores[node])))
+        self.served.append((node, await serve_objects(stream, self.stores[node], permit_all)))
 
     async def close(self) -> None:
         for task in self.tasks:

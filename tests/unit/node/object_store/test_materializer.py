@@ -24,6 +24,7 @@ from colla.model.manifest import (
     FileManifest,
     ManifestEntry,
 )
+from colla.model.object_scope import SHARED, ScopedObject
 from colla.node.objects import CorruptChunkError, ObjectIncompleteError, ObjectStore, materializer
 from colla.node.objects.materializer import INDEX_VERSION, SEGMENT_BYTES, EncryptedObjectIndex
 
@@ -222,10 +223,10 @@ async def test_repeated_chunks_cannot_exceed_size_limit(stores: Any, tmp_path: P
     store = await stores.open()
     object_id = digest(forged)
     await store.begin_fetch(object_id)
-    await store.add_chunk(ChunkData(ChunkId(object_id), forged))
-    await store.missing_chunks(object_id)
-    await store.add_chunk(ChunkData(ChunkId(digest(chunk)), chunk))
-    stored = await store.finish_fetch(object_id)
+    await store.add_chunk(ScopedObject(object_id, SHARED), ChunkData(ChunkId(object_id), forged))
+    await store.missing_chunks(ScopedObject(object_id, SHARED))
+    await store.add_chunk(ScopedObject(object_id, SHARED), ChunkData(ChunkId(digest(chunk)), chunk))
+    stored = await store.finish_fetch(ScopedObject(object_id, SHARED))
     assert stored.size == 10_000 * CHUNK_BYTES_MAX
     with pytest.raises(CollaError) as caught:
         await store.materialize(object_id, tmp_path / "out", bytes_max=1 << 30)
@@ -252,7 +253,7 @@ async def test_unknown_object_is_reported(stores: Any, tmp_path: Path) -> None:
         await store.materialize(bytes(32), tmp_path / "out")
     assert caught.value.code == "not_held"
     with pytest.raises(ObjectIncompleteError):
-        await store.missing_chunks(bytes(32))
+        await store.missing_chunks(ScopedObject(bytes(32), SHARED))
 
 
 def contents(directory: Path) -> dict[str, tuple[bytes, bool]]:

@@ -29,6 +29,7 @@ from colla.model.manifest import (
     PartsManifest,
     build_directory,
 )
+from colla.model.object_scope import SHARED, ScopedObject
 from colla.node.objects import (
     ChunkMissingError,
     CorruptChunkError,
@@ -257,9 +258,11 @@ async def test_corrupt_chunk_is_quarantined_and_repaired_by_put(stores: Any, sit
     assert f"quarantine/{chunk.hex()}" in stores.files()
     with pytest.raises(ChunkMissingError):
         await store.read_chunk(chunk)
-    assert [missing.id for missing in await store.missing_chunks(stored.object)] == [chunk]
+    assert [missing.id for missing in await store.missing_chunks(ScopedObject(stored.object, SHARED))] == [
+        chunk
+    ]
     with pytest.raises(ObjectIncompleteError):
-        await store.finish_fetch(stored.object)
+        await store.finish_fetch(ScopedObject(stored.object, SHARED))
     await store.put(site)
     assert store.has(stored.object)
 
@@ -494,21 +497,27 @@ async def test_partial_fetch_resumes_after_restart(stores: Any, noise: Any) -> N
     built, chunks = build_directory(files)
     store = await stores.open()
     assert await store.begin_fetch(built.object)
-    assert [chunk.id for chunk in await store.missing_chunks(built.object)] == [built.object]
+    assert [chunk.id for chunk in await store.missing_chunks(ScopedObject(built.object, SHARED))] == [
+        built.object
+    ]
     manifest = ChunkId(built.object)
-    assert await store.add_chunk(ChunkData(manifest, chunks[manifest]))
-    missing = await store.missing_chunks(built.object)
+    assert await store.add_chunk(ScopedObject(built.object, SHARED), ChunkData(manifest, chunks[manifest]))
+    missing = await store.missing_chunks(ScopedObject(built.object, SHARED))
     assert [chunk.size for chunk in missing] == [1 << 20, 1 << 20, 3_000_000 - (2 << 20)]
-    assert await store.add_chunk(ChunkData(missing[1].id, chunks[missing[1].id]))
+    assert await store.add_chunk(
+        ScopedObject(built.object, SHARED), ChunkData(missing[1].id, chunks[missing[1].id])
+    )
     await store.close()
     again = await stores.open()
     assert not again.has(built.object)
     assert not await again.begin_fetch(built.object)
-    left = await again.missing_chunks(built.object)
+    left = await again.missing_chunks(ScopedObject(built.object, SHARED))
     assert left == [missing[0], missing[2]]
     for chunk in left:
-        assert await again.add_chunk(ChunkData(chunk.id, chunks[chunk.id]))
-    stored = await again.finish_fetch(built.object)
+        assert await again.add_chunk(
+            ScopedObject(built.object, SHARED), ChunkData(chunk.id, chunks[chunk.id])
+        )
+    stored = await again.finish_fetch(ScopedObject(built.object, SHARED))
     assert (stored.size, stored.files) == (3_000_000, 1)
     assert again.has(built.object)
     assert stores.damage == []
@@ -517,7 +526,9 @@ async def test_partial_fetch_resumes_after_restart(stores: Any, noise: Any) -> N
 async def test_unrequested_chunk_is_not_stored(stores: Any) -> None:
     store = await stores.open()
     built, chunks = build_directory({"a": (b"a", False)})
-    assert not await store.add_chunk(ChunkData(ChunkId(built.object), chunks[ChunkId(built.object)]))
+    assert not await store.add_chunk(
+        ScopedObject(built.object, SHARED), ChunkData(ChunkId(built.object), chunks[ChunkId(built.object)])
+    )
     assert stores.files() == {}
 
 
@@ -557,12 +568,12 @@ async def test_multi_manifest_directory_survives_restart(stores: Any, tmp_path: 
     store = await stores.open()
     await store.begin_fetch(built.object)
     stages = 0
-    while missing := await store.missing_chunks(built.object):
+    while missing := await store.missing_chunks(ScopedObject(built.object, SHARED)):
         stages += 1
         for chunk in missing:
-            await store.add_chunk(ChunkData(chunk.id, chunks[chunk.id]))
+            await store.add_chunk(ScopedObject(built.object, SHARED), ChunkData(chunk.id, chunks[chunk.id]))
     assert stages == 3
-    await store.finish_fetch(built.object)
+    await store.finish_fetch(ScopedObject(built.object, SHARED))
     await store.close()
     again = await stores.open()
     assert isinstance(await again.manifest(built.object), PartsManifest)
@@ -581,11 +592,11 @@ async def test_manifest_with_wrong_chunk_size_never_completes(stores: Any) -> No
     store = await stores.open()
     object_id = ObjectId(digest(forged))
     await store.begin_fetch(object_id)
-    await store.add_chunk(ChunkData(ChunkId(object_id), forged))
-    await store.missing_chunks(object_id)
-    await store.add_chunk(ChunkData(ChunkId(digest(data)), data))
+    await store.add_chunk(ScopedObject(object_id, SHARED), ChunkData(ChunkId(object_id), forged))
+    await store.missing_chunks(ScopedObject(object_id, SHARED))
+    await store.add_chunk(ScopedObject(object_id, SHARED), ChunkData(ChunkId(digest(data)), data))
     with pytest.raises(BadManifestError):
-        await store.finish_fetch(object_id)
+        await store.finish_fetch(ScopedObject(object_id, SHARED))
     assert not store.has(object_id)
 
 
@@ -597,8 +608,8 @@ async def test_manifest_with_wrong_chunk_size_does_not_destroy_another_object(st
     forged = msgspec.msgpack.encode(["file", MANIFEST_VERSION, chunks])
     object_id = ObjectId(digest(forged))
     await store.begin_fetch(object_id)
-    await store.add_chunk(ChunkData(ChunkId(object_id), forged))
-    await store.missing_chunks(object_id)
+    await store.add_chunk(ScopedObject(object_id, SHARED), ChunkData(ChunkId(object_id), forged))
+    await store.missing_chunks(ScopedObject(object_id, SHARED))
     await store.close()
     again = await stores.open()
     assert [data async for data in again.read(victim.object)] == [b"program"]

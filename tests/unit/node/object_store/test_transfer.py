@@ -16,11 +16,12 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.node.object_bytes import put_bytes
+from support.node.object_bytes import permit_all, put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest
 from colla.model.manifest import MANIFEST_VERSION, BadManifestError, ChunkData, ChunkId
+from colla.model.object_scope import SHARED, ScopedObject
 from colla.node.links import LinkError
 from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.objects import (
@@ -259,11 +260,11 @@ async def test_fetch_resumes_after_failure_and_restart(
     done = []
     really = ObjectStore.add_chunk
 
-    async def slowly(store: ObjectStore, piece: ChunkData) -> bool:
+    async def slowly(store: ObjectStore, wanted: ScopedObject, piece: ChunkData) -> bool:
         begun.append(piece.id)
         for _ in range(100):
             await asyncio.sleep(0)
-        kept = await really(store, piece)
+        kept = await really(store, wanted, piece)
         done.append(piece.id)
         return kept
 
@@ -284,7 +285,7 @@ async def test_fetch_resumes_after_failure_and_restart(
 async def test_partial_holders_together_complete_fetch(stores: Any, net: Any, here: Any, large: Path) -> None:
     whole = await stores.open("whole")
     stored = await whole.put(large)
-    await whole.missing_chunks(stored.object)
+    await whole.missing_chunks(ScopedObject(stored.object, SHARED))
     chunks = (await whole.manifest(stored.object)).chunks
     for node, part in ((A, chunks[::2]), (B, chunks[1::2])):
         net.stores[node] = await stores.open(node.hex())
@@ -472,8 +473,8 @@ async def test_concurrent_callers_share_fetch_and_progress(stores: Any, net: Any
     fetches = ObjectFetcher(ME, here, net.open_stream)
     seen: tuple[list[TransferProgress], list[TransferProgress]] = ([], [])
     first, second = await asyncio.gather(
-        fetches.fetch(stored.object, [ME, HOLDER], seen[0].append),
-        fetches.fetch(stored.object, [HOLDER], seen[1].append),
+        fetches.fetch(ScopedObject(stored.object, SHARED), [ME, HOLDER], seen[0].append),
+        fetches.fetch(ScopedObject(stored.object, SHARED), [HOLDER], seen[1].append),
     )
     assert first == second
     assert net.opened == [HOLDER]
@@ -488,8 +489,8 @@ async def test_shared_fetch_is_cancelled_with_last_waiter(stores: Any, net: Any,
     stored = await net.stores[HOLDER].put(one_file)
     here = await stores.open("here")
     fetches = ObjectFetcher(ME, here, net.open_stream)
-    first = asyncio.create_task(fetches.fetch(stored.object, [HOLDER]))
-    second = asyncio.create_task(fetches.fetch(stored.object, [HOLDER]))
+    first = asyncio.create_task(fetches.fetch(ScopedObject(stored.object, SHARED), [HOLDER]))
+    second = asyncio.create_task(fetches.fetch(ScopedObject(stored.object, SHARED), [HOLDER]))
     while not here.chunks():  # noqa: ASYNC110 (no event tells)
         await asyncio.sleep(0)
     assert not await here.delete_unless_pinned(stored.object), "what is being fetched is not forgotten"
@@ -499,7 +500,7 @@ async def test_shared_fetch_is_cancelled_with_last_waiter(stores: Any, net: Any,
     await second
     assert here.has(stored.object)
     await here.delete(stored.object)
-    third = asyncio.create_task(fetches.fetch(stored.object, [HOLDER]))
+    third = asyncio.create_task(fetches.fetch(ScopedObject(stored.object, SHARED), [HOLDER]))
     while not here.chunks():  # noqa: ASYNC110 (no event tells)
         await asyncio.sleep(0)
     third.cancel()
@@ -518,11 +519,14 @@ async def test_shared_fetch_fails_for_all_waiters_and_can_be_retried(
     holder = await stores.open("holder")
     stored = await holder.put(one_file)
     fetches = ObjectFetcher(ME, await stores.open("here"), net.open_stream)
-    both = [fetches.fetch(stored.object, [NOBODY]), fetches.fetch(stored.object, [NOBODY])]
+    both = [
+        fetches.fetch(ScopedObject(stored.object, SHARED), [NOBODY]),
+        fetches.fetch(ScopedObject(stored.object, SHARED), [NOBODY]),
+    ]
     outcomes = await asyncio.gather(*both, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [FetchFailedError, FetchFailedError]
     net.stores[HOLDER] = holder
-    await fetches.fetch(stored.object, [HOLDER])
+    await fetches.fetch(ScopedObject(stored.object, SHARED), [HOLDER])
 
 
 async def test_server_responds_in_request_order(stores: Any, streams: Any) -> None:
@@ -530,7 +534,7 @@ async def test_server_responds_in_request_order(stores: Any, streams: Any) -> No
     first = await put_bytes(store, b"one")
     second = await put_bytes(store, b"two")
     near, far = streams()
-    serving = asyncio.create_task(serve_objects(far, store))
+    serving = asyncio.create_task(serve_objects(far, store, permit_all))
     unknown = ChunkId(bytes(32))
     await near.write(
         encode_frame(ChunkRequest((ChunkId(digest(b"two")), unknown)))
@@ -565,7 +569,7 @@ async def test_server_drops_peer_on_protocol_violation(stores: Any, streams: Any
     near, far = streams()
     await near.write(sent)
     await near.finish()
-    served = await serve_objects(far, store)
+    served = await serve_objects(far, store, permit_all)
     assert served.violation
     with pytest.raises(LinkError):
         await near.read(1)
@@ -577,7 +581,7 @@ async def test_oversized_request_is_rejected_from_length_prefix(
 ) -> None:
     near, far = streams()
     await near.write(length.to_bytes(4, "big"))
-    served = await serve_objects(far, await stores.open())
+    served = await serve_objects(far, await stores.open(), permit_all)
     assert str(length) in served.violation
 
 
@@ -593,7 +597,7 @@ def test_server_handles_arbitrary_bytes(streams: Any, data: bytes) -> None:
         near, far = streams()
         await near.write(data)
         await near.finish()
-        served = await serve_objects(far, Nothing())
+        served = await serve_objects(far, Nothing(), permit_all)
         assert bool(served.violation) == bool(data)
 
     asyncio.run(serve())
@@ -609,9 +613,9 @@ async def test_server_drops_stalled_or_idle_peer(
     await put_bytes(store, data)
     near, far = streams()
     await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
-    assert (await serve_objects(far, store)).violation == "the peer stalled"
+    assert (await serve_objects(far, store, permit_all)).violation == "the peer stalled"
     _, far = streams()
-    assert (await serve_objects(far, store)).violation == "the peer stalled"
+    assert (await serve_objects(far, store, permit_all)).violation == "the peer stalled"
 
 
 async def test_chunk_is_written_in_bounded_pieces(stores: Any, streams: Any, noise: Any) -> None:
@@ -626,7 +630,7 @@ async def test_chunk_is_written_in_bounded_pieces(stores: Any, streams: Any, noi
     await put_bytes(store, data)
     near, far = streams()
     far.on_write = note
-    serving = asyncio.create_task(serve_objects(far, store))
+    serving = asyncio.create_task(serve_objects(far, store, permit_all))
     await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
     await near.finish()
     reader = FrameReader(near, 5)
@@ -642,7 +646,7 @@ async def test_peer_may_disconnect_mid_transfer(stores: Any, streams: Any, noise
     data = noise(1_000_000)
     await put_bytes(store, data)
     near, far = streams()
-    serving = asyncio.create_task(serve_objects(far, store))
+    serving = asyncio.create_task(serve_objects(far, store, permit_all))
     await near.write(encode_frame(ChunkRequest((ChunkId(digest(data)),))))
     assert await near.read(10)
     await near.abort()

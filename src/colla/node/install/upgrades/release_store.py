@@ -22,6 +22,7 @@ from colla.core.members.releases import (
 from colla.core.node import Core
 from colla.host.bundle import check_bundle_checksum, read_bundle_header
 from colla.model.errors import CollaError
+from colla.model.object_scope import SHARED
 from colla.model.versions import is_newer, is_version
 from colla.node.install.upgrades.consent import ConsentStore
 from colla.node.install.upgrades.daily_check import DailyReleaseCheck
@@ -88,7 +89,7 @@ class ReleaseStore:
             if path.is_file() and await asyncio.to_thread(_hash_file, path) == file.sha256:
                 return path
             with self._objects.pinned(file.object):
-                await self._files.ensure_local(file.object, release.node)
+                await self._files.ensure_local(file.object, SHARED, release.node)
                 async with self._export_lock:
                     path.parent.mkdir(parents=True, exist_ok=True)
                     await self._objects.export(file.object, path, replace=True)

@@ -22,6 +22,7 @@ from colla.core.contract.views import NodeIdentity
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, ObjectId, ServiceId
 from colla.model.manifest import ChunkData
+from colla.model.object_scope import SHARED, ScopedObject
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
 from colla.node.volumes.replica.read_view import ReadView
@@ -125,7 +126,8 @@ class ArchivedHistory:
         """Copy an object to `target`, or return None if the archive lacks it. A repetition resumes it."""
         source = await self._open_objects()
         try:
-            return await _copy_object(program, source, target) if source.has(program) else None
+            wanted = ScopedObject(program, self.service)
+            return await _copy_object(wanted, source, target) if source.has_for(*wanted) else None
         finally:
             await source.close()
 
@@ -135,22 +137,25 @@ class ArchivedHistory:
         """Copy those of `values` that the archive has to `target`, and post each. Failures are logged."""
         source = await self._open_objects()
         try:
-            for value in filter(source.has, values):
+            for value in values:
+                if not source.has_for(value, SHARED):
+                    continue
                 try:
                     with target.pinned(value):
-                        post(ObjectStored(value, (await _copy_object(value, source, target)).size))
+                        stored = await _copy_object(ScopedObject(value, SHARED), source, target)
+                        post(ObjectStored(value, stored.size, scopes=stored.scopes))
                 except CollaError as error:
                     log.warning("cannot copy a value of %s: %s", self.path, error)
         finally:
             await source.close()
 
 
-async def _copy_object(object_id: ObjectId, source: ObjectStore, target: ObjectStore) -> StoredObject:
-    await target.begin_fetch(object_id)
-    while missing := await target.missing_chunks(object_id):
+async def _copy_object(wanted: ScopedObject, source: ObjectStore, target: ObjectStore) -> StoredObject:
+    await target.begin_fetch(wanted.object)
+    while missing := await target.missing_chunks(wanted):
         for chunk in missing:
-            await target.add_chunk(ChunkData(chunk.id, await source.read_chunk(chunk.id)))
-    return await target.finish_fetch(object_id)
+            await target.add_chunk(wanted, ChunkData(chunk.id, await source.read_chunk(chunk.id)))
+    return await target.finish_fetch(wanted)
 
 
 def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> list[ArchivedHistory]:

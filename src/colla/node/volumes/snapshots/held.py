@@ -26,6 +26,7 @@ from colla.capture.protocol import FileChange
 from colla.core.contract.events import CoreEvent, ObjectStored, SnapshotsMeasured, SnapshotUsage
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import Core
+from colla.core.objects.access import SnapshotOwners
 from colla.core.objects.service_objects import is_service_key
 from colla.core.services.manual_snapshots import make_deletion_error
 from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
@@ -33,6 +34,7 @@ from colla.model.compatibility import too_new_error
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.object_scope import SHARED
 from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import Service
 from colla.node.links import LinkStream
@@ -251,6 +253,16 @@ class HeldSnapshots:
                 return True
         return any(object_id in _list_programs(local) for local in volumes)
 
+    def find_owners(self, program: ObjectId) -> SnapshotOwners:
+        """Return the services whose local snapshots have this program, with their owners at the time."""
+        found: dict[ServiceId, set[MemberId]] = {}
+        volumes = self._volumes.histories.list_histories()
+        for held in (*volumes, *self.stateless.list_histories(), *(self._archived or ())):
+            for entry in held.entries:
+                if entry.definition.specification.object == program:
+                    found.setdefault(held.service, set()).add(entry.definition.owner)
+        return found
+
     async def fetch_values(self) -> None:
         """Fetch the values of the key-value stores in snapshots, as space allows. Never returns."""
         retry_at_s: dict[ObjectId, float] = {}
@@ -275,7 +287,7 @@ class HeldSnapshots:
                     refused.add(creator)
                     continue
                 try:
-                    await self._object_service.ensure_local(value, core.identity.node, is_own=False)
+                    await self._object_service.ensure_local(value, SHARED, core.identity.node, is_own=False)
                     # This request follows the core's accounting of the value, which the next check needs.
                     await self._object_service.find_holders([value])
                 except CollaError as error:
@@ -289,7 +301,9 @@ class HeldSnapshots:
             retry_at_s = {program: at_s for program, at_s in retry_at_s.items() if at_s > time.monotonic()}
             for local in await self.list_local():
                 for program, size_bytes in _list_programs(local).items():
-                    if program in retry_at_s or self._core().objects.holdings.holds(program):
+                    if program in retry_at_s or self._core().objects.holdings.holds_for(
+                        program, local.service
+                    ):
                         continue
                     if size_bytes > count_available_bytes(
                         local.volume_replica.space_limiter.usage, local.service
@@ -297,7 +311,7 @@ class HeldSnapshots:
                         continue
                     try:
                         await self._object_service.ensure_local(
-                            program, self._core().identity.node, is_own=False
+                            program, local.service, self._core().identity.node, is_own=False
                         )
                     except CollaError as error:
                         retry_at_s[program] = time.monotonic() + FETCH_RETRY_S
@@ -399,10 +413,10 @@ class HeldSnapshots:
 
     async def _offer_archived_program(self, held: ArchivedHistory, program: ObjectId) -> None:
         """Copy a program to this node's objects, from which the caller fetches it next."""
-        if not self._objects.has(program):
+        if not self._objects.has_for(program, held.service):
             with self._objects.pinned(program):
                 if (stored := await held.copy_program(program, self._objects)) is not None:
-                    self._post(ObjectStored(program, stored.size))
+                    self._post(ObjectStored(program, stored.size, scopes=stored.scopes))
 
     def _send_tree(self, caller: NodeId, request: SnapshotRef) -> AsyncGenerator[bytes]:
         async def read_tree() -> AsyncIterator[FileChange]:
@@ -461,8 +475,8 @@ class HeldSnapshots:
                 await self._offer_archived_program(held, program)
             # Another node must not make this one store anything.
             if caller == self._core().identity.node:
-                await self._object_service.ensure_local(program, caller)
-            if not self._objects.has(program):
+                await self._object_service.ensure_local(program, ref.service, caller)
+            if not self._objects.has_for(program, ref.service):
                 hint = "Export all of it with `colla volume export SERVICE@WHEN`, which asks every node."
                 raise CollaError("object_lost", "The node no longer has the files of that snapshot.", hint)
             yield ProgramFiles(self._objects, await self._objects.list_files(program), entry.at_s)

@@ -1,7 +1,8 @@
 """The snapshots of services without a volume, which hold only a definition and its program.
 
 A node that contributes disk space begins to take them once it has a service's files, because it runs the
-service or stores a copy. Each service has one small file (decision 0156).
+service or stores a copy. It ends when it may no longer run the service. Each service has one small file
+(decision 0156).
 """
 
 from __future__ import annotations
@@ -209,9 +210,11 @@ class StatelessHistorySet:
         for service in core.catalog.services() if has_space else ():
             if service.specification.volume is not None or service.id in self._unread:
                 continue
+            if not core.context.may_hold_files(service, core.identity.node):
+                continue
             history = self._histories.get(service.id)
             is_followed = history is not None and history.head.position != NO_POSITION
-            if is_followed or core.objects.holdings.holds(service.specification.object):
+            if is_followed or core.objects.holdings.holds_for(service.specification.object, service.id):
                 current[service.id] = self._describe(service.id)
         for service_id in current.keys() - self._histories.keys():
             self._histories[service_id] = StatelessHistory(service_id, self._directory, self._boot_s)
@@ -221,7 +224,7 @@ class StatelessHistorySet:
             program
             for history in self.list_histories()
             for program in retention.choose_programs(history.entries, history.definition)
-            if core.objects.holdings.holds(program)
+            if core.objects.holdings.holds_for(program, history.service)
         }
 
     async def save(self, *, with_clock: bool = False) -> bool:
