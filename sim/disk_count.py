@@ -7,9 +7,10 @@ are promised while the owner's settings ask for them, from the earlier of these 
 - Three disks, or two if the owner wants only two, have held a complete copy for `GRACE_S` in an undisturbed
   group.
 
-The promise ends as soon as the owner submits lower settings. A forced failover begins a new epoch, in which
-two complete copies renew it. Without a promise, a `consistent` volume must still wait for a second disk if
-two have been complete for `GRACE_S` and the group stays undisturbed, however slow its uplinks are.
+The promise ends as soon as the owner submits lower settings, or a `Narrowing` to one disk. A forced failover
+begins a new epoch, in which two complete copies renew it. Without a promise, a `consistent` volume must still
+wait for a second disk if two have been complete for `GRACE_S` and the group stays undisturbed, however slow
+its uplinks are.
 
 A copy counts if it is synced, or was until a fault destroyed it. It does not count on a node that the primary
 knew to be removed or disallowed when the request arrived.
@@ -21,9 +22,11 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from msgspec.structs import replace
+
 from colla.core.contract.effects import Effect, Respond
 from colla.core.contract.events import CoreEvent, LinkClosed, RequestReceived, StopRequested
-from colla.core.services.requests import ModifyService, SetConsistency
+from colla.core.services.requests import ModifyService, SetAllowedNodes, SetConsistency
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
 from colla.model.contribution import AgentKind
 from colla.model.ids import ServiceId
@@ -43,6 +46,7 @@ DELAY_S_MAX = 0.06
 """The highest delay of a connection that still counts as undisturbed. Its bandwidth does not matter."""
 LOSS_MAX = 0.02
 """The highest loss rate of a connection that still counts as undisturbed."""
+SettingsRequest = ModifyService | SetConsistency | SetAllowedNodes
 
 
 def wants_two_disks(volume: VolumeSpec | None) -> bool:
@@ -52,7 +56,9 @@ def wants_two_disks(volume: VolumeSpec | None) -> bool:
     return volume.min_replicas != 1 and volume.replicas >= (2 if volume.min_replicas == 2 else 3)
 
 
-def _lowers_settings(request: ModifyService | SetConsistency) -> bool:
+def _lowers_settings(request: SettingsRequest) -> bool:
+    if isinstance(request, SetAllowedNodes):
+        return request.narrowing is not None and request.narrowing.min_replicas == 1
     if isinstance(request, SetConsistency):
         return request.mode == "available"
     return not wants_two_disks(request.specification.volume)
@@ -92,7 +98,7 @@ class DiskCountCheck(HostObserver):
             request = event.request
             if isinstance(request, HandOverVolumes):
                 self._stopping[host] = host.start_count
-            elif isinstance(request, ModifyService | SetConsistency) and request.service == self._service:
+            elif isinstance(request, SettingsRequest) and request.service == self._service:
                 self._complete_s = {}
                 if _lowers_settings(request):
                     self.promised_s = {}
@@ -141,7 +147,10 @@ class DiskCountCheck(HostObserver):
 
     def _get_settings(self, host: SimHost) -> VolumeSpec | None:
         service = host.core.catalog.service(self._service) if host.is_up else None
-        return service.specification.volume if service else None
+        volume = service.specification.volume if service else None
+        if service and volume and service.narrowing and service.narrowing.min_replicas == 1:
+            return replace(volume, min_replicas=1)
+        return volume
 
     def _get_epoch(self, host: SimHost) -> int:
         return host.volumes.get_state(self._service).position.ballot.epoch

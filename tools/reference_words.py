@@ -236,7 +236,7 @@ PROJECT = {
     ),
     "runs_on": (
         "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
-        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--runs-on` or `colla service runs-on` set."
+        "`node:NAME`, `mine` or `any`. Default: those of the audience, or what a command set."
     ),
     "limits": "See `[limits]`.",
     "healthcheck": "See `[healthcheck]`.",

@@ -156,13 +156,14 @@ async def test_narrowing_the_audience_refuses_requests_and_ends_open_connections
 
 @needs_browser
 @pytest.mark.nightly
-async def test_the_owner_is_offered_to_restrict_the_nodes_and_others_see_no_tile(
+async def test_the_owner_is_offered_to_restrict_her_chosen_nodes_and_others_see_no_tile(
     owner: RealNode, tmp_path: Path
 ) -> None:
     site = oci.write_directory(tmp_path / "site", {"index.html": b"open"})
     async with join_as_guest(owner, tmp_path, role="member") as gil:
         for name in ("diary", "news"):
             await deploy(owner, site, name, 1, **FILE_SERVER)
+        await owner.run_colla("service", "runs-on", "diary", "any")
         output = await owner.run_colla("service", "set", "diary", "--audience", "mine", merge=True)
         assert "service runs-on diary mine " in " ".join(output.text.split())
         async with open_dashboard(owner) as browser:

@@ -31,6 +31,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
         "tests/cluster/test_snapshot_attacks.py",
+        "tests/cluster/test_confinement.py",
     ),
     "space": (
         "tests/cluster/test_space.py",

@@ -17,6 +17,7 @@ class AppCheckRequest(msgspec.Struct, frozen=True):
         volume_bytes: The volume size to plan for, or 0 if it is unknown.
         platforms: The only platforms that it supports, such as `linux-x86_64`, or none for all.
         runs_on: The nodes that may run it, as for a deploy.
+        audience: Who may use it, which decides the nodes if `runs_on` is empty.
         only_grows: Whether its files are seldom rewritten, so that its volume needs less space for snapshots.
     """
 
@@ -24,6 +25,7 @@ class AppCheckRequest(msgspec.Struct, frozen=True):
     volume_bytes: int = 0
     platforms: tuple[str, ...] = ()
     runs_on: tuple[str, ...] = ()
+    audience: tuple[str, ...] = ()
     only_grows: bool = False
 
 

@@ -184,6 +184,8 @@ class DelegatesRequest(msgspec.Struct, frozen=True):
     """A request to replace a service's delegates: the members, by name, who may modify it like its owner."""
 
     members: tuple[str, ...]
+    grants: tuple[str, ...] = ()
+    """As in `AudienceRequest`."""
 
 
 class GroupChangeResponse(msgspec.Struct, frozen=True):

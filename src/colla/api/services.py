@@ -13,6 +13,10 @@ from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specifica
 from colla.model.service_settings import SettingChange
 from colla.model.service_state import ServiceState
 
+NARROW_GRANT = "narrow"
+"""The owner's consent that a volume moves to the nodes of its audience, after `narrows_nodes`."""
+ONE_COPY_GRANT = "one-copy"
+"""The owner's consent that a volume has one copy and no backup, after `one_copy`."""
 OLD_NODES_GRANT = "old-nodes"
 """The value of `--grant` that sets `DeployRequest.excludes_old_nodes`."""
 DISCARD_GRANT = "discard"
@@ -71,6 +75,12 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """
     audience: tuple[str, ...] = ("members",)
     """Who may use the service besides its owner and delegates, as in `AudienceRequest`."""
+    readers: tuple[str, ...] = ("members",)
+    """Who can read its data besides administrators: those who may use, change or run it. The entries are
+    names, and `members` for all who are not guests.
+    """
+    exposure: Finding | None = None
+    """Set while nodes outside its audience may run it, although its owner has not chosen that."""
     can_use: bool = True
     """Whether this node's member may use the service's main port."""
     dispatcher_missing: bool = False
@@ -398,8 +408,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     runs_on: tuple[str, ...] = ()
     """The members and nodes allowed to run the service, as in `RunsOnRequest`.
 
-    If empty, the specification's list or else the current setting applies. By default, any member may run a
-    new service.
+    If empty, the specification's list or else the current setting applies. By default, the nodes follow the
+    audience.
     """
     volume_unspecified: tuple[str, ...] = ()
     """The volume settings that keep their current values: any of `consistency`, `replicas` and
@@ -437,6 +447,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """
     transfer: str = ""
     """An ID of the caller's choice, under which the list of transfers reports the copying of the files."""
+    grants: tuple[str, ...] = ()
+    """As in `AudienceRequest`."""
+    recalled: tuple[str, ...] = ()
+    """Those of `origins.flags` that the user has not given now, because they are from earlier commands."""
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"
@@ -474,9 +488,11 @@ class AudienceRequest(msgspec.Struct, frozen=True):
     Attributes:
         audience: Members and guests, as `MEMBER` or `member:MEMBER`, by name or ID. `members` stands for all
             who are not guests, and `mine` for nobody.
+        grants: The names in the details of a `narrows_nodes` or `one_copy` error that the owner has accepted.
     """
 
     audience: Annotated[tuple[str, ...], Meta(min_length=1)]
+    grants: tuple[str, ...] = ()
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from colla.api.apps import AppCheckRequest
-from colla.api.services import ServiceInfo
+from colla.api.services import NARROW_GRANT, ServiceInfo
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.contribution_prompt import offer_containers, offer_egress, offer_increase
@@ -235,7 +235,7 @@ async def install(
 
     Examples:
         colla app install wiki
-        colla app install wiki --name diary --audience mine --runs-on mine
+        colla app install wiki --name diary --audience mine
         colla app install ghost --env MAIL_OPTIONS_PORT=587 --public --domain blog.example.org
     """
     from colla.project.deploy_plan import DeployOptions
@@ -259,7 +259,7 @@ async def install(
         expose=tuple(expose or ()),
         public_ports=tuple(public_port or ()),
         unset=parse_unset(unset or ()),
-        grants=_parse_grants(grant),
+        grants=(*_parse_grants(grant), *([NARROW_GRANT] if yes else [])),
     )
     await _install_app(context, found, options, values, timeout if wait else None, yes=yes)
 
@@ -297,7 +297,8 @@ def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
 
     if not all(map(is_confirmation, names or ())):
         raise typer.BadParameter(
-            "an app can only be granted hide:PATH, discard or old-nodes", param_hint="--grant"
+            "an app can only be granted hide:PATH, discard, narrow, one-copy or old-nodes",
+            param_hint="--grant",
         )
     return tuple(names or ())
 
@@ -342,7 +343,8 @@ async def _check_needs(
     """
     out = context.out
     needs = _get_needs(app)
-    request = AppCheckRequest(options.memory_bytes or app.memory_bytes, runs_on=options.runs_on)
+    memory_bytes = options.memory_bytes or app.memory_bytes
+    request = AppCheckRequest(memory_bytes, runs_on=options.runs_on, audience=options.audience)
     if needs:
         request = replace(
             request,

@@ -101,7 +101,7 @@ AudienceOption = Annotated[
         "--audience",
         metavar="WHO",
         help="Who may use the service besides you and its delegates. A member, a guest, `members` (all but "
-        "guests, the default) or `mine` (nobody). Repeatable.",
+        "guests, the default) or `mine` (nobody). Without --runs-on, only their nodes run it. Repeatable.",
     ),
 ]
 EnvironmentOption = Annotated[

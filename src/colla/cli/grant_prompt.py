@@ -57,8 +57,8 @@ async def deploy_with_grants(
         except GrantRequiredError as error:
             if any(request.name in grants for request in error.requests):
                 raise  # Repeating the deploy would not help.
-            if new := await list_new_requests(error, find_service):
-                _confirm(context, GrantRequiredError(error.service, new), "Grant them?")
+            if new := await list_new_requests(error, find_service, options.audience):
+                confirm_error(context, GrantRequiredError(error.service, new), "Grant them?")
             grants = (*grants, *(request.name for request in error.requests))
 
 
@@ -68,11 +68,12 @@ def _has_terminal() -> bool:
 
 def confirm_risk(context: CommandContext, error: CollaError, options: DeployOptions) -> DeployOptions:
     """Return `options` with the grants that `error` asks for. Raise it unless the user agrees."""
-    _confirm(context, error, "Deploy it anyway?")
+    confirm_error(context, error, "Deploy it anyway?")
     return replace(options, grants=(*options.grants, *(detail.name for detail in error.details)))
 
 
-def _confirm(context: CommandContext, error: CollaError, question: str) -> None:
+def confirm_error(context: CommandContext, error: CollaError, question: str) -> None:
+    """Show `error` and ask `question`. Raise the error unless the user agrees on a terminal."""
     if not _has_terminal():
         raise error from None
     for line in error.message.split("\n"):

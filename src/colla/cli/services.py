@@ -7,12 +7,19 @@ import enum
 import re
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated
 
 import typer
 
-from colla.api.services import NodePlacementInfo, ServiceChangeResponse, ServiceInfo, WhyResponse
+from colla.api.services import (
+    NARROW_GRANT,
+    NodePlacementInfo,
+    ServiceChangeResponse,
+    ServiceInfo,
+    WhyResponse,
+)
 from colla.api.snapshots import PROTECTION_DAYS, REMOVED_RETENTION_DAYS
 from colla.cli.command import (
     WAIT_S,
@@ -54,6 +61,7 @@ from colla.cli.unpersisted import confirm_discarding, warn_about_discarding
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX, OwnLogin
+from colla.model.service_settings import has_chosen_nodes
 from colla.model.text import ELSEWHERE
 from colla.model.volume_layout import VolumeLayout
 from colla.project.egress_diagnosis import (
@@ -135,6 +143,7 @@ async def inspect_service(
             *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
             ("audience", _format_audience(report)),
             ("runs on", _format_allowed(report)),
+            ("data readable by", _format_readers(report)),
             *((("preferred node", report.preferred_node),) if report.preferred_node else ()),
             *(() if plain else (("master", report.master or "–"),)),
             ("replicas", _format_replica_count(report)),
@@ -150,6 +159,8 @@ async def inspect_service(
         note_client_addresses(context.out, own_login)
     for domain in (lost for lost in report.lost_domains if f"https://{lost}/" not in report.https_urls):
         context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
+    if report.exposure:
+        context.out.warn(report.exposure)
     if report.release_notice:
         context.out.warn(report.release_notice)
     for kind in report.conflicts:
@@ -167,6 +178,11 @@ def _format_public(report: ServiceInfo) -> str:
 def _format_audience(report: ServiceInfo) -> str:
     words = {ALL_MEMBERS: "all members", MINE: "only its owner and delegates"}
     return format_list([words.get(entry, entry) for entry in report.audience])
+
+
+def _format_readers(report: ServiceInfo) -> str:
+    names = ["all members" if entry == ALL_MEMBERS else entry for entry in report.readers]
+    return format_list([*names, "administrators"])
 
 
 def _format_allowed(report: ServiceInfo) -> str:
@@ -267,8 +283,8 @@ async def set_allowed_nodes(
     """Choose which members and nodes may run a service.
 
     A node that runs a service can read its secrets and its requests. The owner's nodes are always allowed.
-    Without --add, the new list replaces the previous one. Who may use the service is a different setting,
-    its audience.
+    Without --add, the new list replaces the previous one. It also stays when the audience changes. A
+    volume moves to the remaining nodes first. To exclude the others at once, repeat the command meanwhile.
 
     Examples:
         colla service runs-on shop ben node:attic
@@ -424,11 +440,22 @@ async def configure_service(
             "`setup`: keep them and the public out for now.",
         ),
     ] = None,
+    grant: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--grant",
+            metavar="NAME",
+            help="Agree that its volume moves to fewer nodes (`narrow`), or keeps one copy without a backup "
+            "(`one-copy`). Repeatable.",
+        ),
+    ] = None,
+    yes: YesOption = False,
 ) -> None:
     """Set the audience, the login, the owner, the delegates or the preferred node of a service.
 
-    A new audience replaces the previous one, and closes the connections of everyone else. It does not change
-    which nodes may run the service and so read its data: `colla service runs-on` does that.
+    A new audience replaces the previous one, and closes the connections of everyone else. Unless the owner
+    has chosen its nodes with `colla service runs-on`, the service also moves to those of the owner, the
+    delegates and the audience's members, because whoever runs it can read its data.
 
     The new owner accepts with `colla handover accept`. A transfer removes the service's delegates, and its
     scheduled backups stop until the new owner enables them.
@@ -447,11 +474,14 @@ async def configure_service(
         raise typer.BadParameter(
             "pass exactly one of --audience, --own-login, --owner, --delegate and --prefer"
         )
+    grants = [*(grant or ()), *([NARROW_GRANT] if yes else [])]
     async with context.open_client() as client:
         if audience:
-            change = await client.set_audience(service, audience)
+            await _confirm_move(context, client, service, audience, yes)
+            change = await _change_access(context, partial(client.set_audience, service, audience), grants)
             report = await client.get_service(change.name)
             context.out.print_result(report, f"The audience of {report.name}: {_format_audience(report)}.")
+            context.out.note(f"Its data is readable by {_format_readers(report)}.")
             context.out.warn(*change.findings)
         elif own_login:
             await set_own_login(context.out, client, service, own_login)
@@ -460,10 +490,42 @@ async def configure_service(
         elif delegates:
             members = [] if "none" in delegates else delegates
             text = f"{format_list(members)} may now change {service}."
-            response = await client.set_delegates(service, members)
+            response = await _change_access(context, partial(client.set_delegates, service, members), grants)
             report_group_change(context, response, text if members else f"{service} has no delegates now.")
         else:
             await _transfer(context, client, service, "" if owner == "me" else owner)
+
+
+async def _confirm_move(
+    context: CommandContext, client: Client, name: str, audience: list[str], yes: bool
+) -> None:
+    """Ask about the data outside the volume if the audience will exclude a node on which the service runs."""
+    report = await client.get_service(name)
+    me = (await client.get_node()).member_name
+    if ALL_MEMBERS in audience or report.owner != me:
+        return
+    staying = [node.name for node in await client.list_nodes() if node.member in (me, *audience)]
+    is_chosen = has_chosen_nodes(report.specification.runs_on, report.origins)
+    if not is_chosen and any(location.node_name not in staying for location in report.locations):
+        await confirm_discarding(context, client, name, yes)
+
+
+async def _change_access[T](
+    context: CommandContext, change: Callable[[list[str]], Awaitable[T]], grants: list[str]
+) -> T:
+    """Call `change` with `grants`, and again with those that it asks for if the user agrees."""
+    from colla.cli.grant_prompt import confirm_error
+
+    try:
+        with context.out.show_progress("applying the change"):
+            return await change(grants)
+    except CollaError as error:
+        if error.code not in ("narrows_nodes", "one_copy"):
+            raise
+        confirm_error(context, error, "Go ahead?")
+        grants = [*grants, *(detail.name for detail in error.details)]
+    with context.out.show_progress("moving its volume"):
+        return await change(grants)
 
 
 async def _transfer(context: CommandContext, client: Client, name: str, member: str) -> None:

@@ -628,20 +628,26 @@ class Client:
             CollaError: `not_owner`, `not_found` or `bad_runs_on`.
         """
         path = f"services/{_quote_segment(service)}/runs-on"
-        return await self._call("POST", path, ServiceChangeResponse, RunsOnRequest(tuple(allowed)))
+        return await self._call(
+            "POST", path, ServiceChangeResponse, RunsOnRequest(tuple(allowed)), timeout_s=inf
+        )
 
-    async def set_audience(self, service: str, audience: Sequence[str]) -> ServiceChangeResponse:
+    async def set_audience(
+        self, service: str, audience: Sequence[str], grants: Sequence[str] = ()
+    ) -> ServiceChangeResponse:
         """Set who may use a service, in addition to its owner and delegates. This replaces the previous list.
 
         Args:
             audience: The names of members and guests. `members` stands for all who are not guests, and `mine`
                 for nobody.
+            grants: As in `AudienceRequest`.
 
         Raises:
-            CollaError: `not_owner`, `not_found` or `bad_option`.
+            CollaError: `not_owner`, `not_found`, `bad_option`, `narrows_nodes`, `one_copy` or `move_failed`.
         """
         path = f"services/{_quote_segment(service)}/audience"
-        return await self._call("POST", path, ServiceChangeResponse, AudienceRequest(tuple(audience)))
+        request = AudienceRequest(tuple(audience), tuple(grants))
+        return await self._call("POST", path, ServiceChangeResponse, request, timeout_s=inf)
 
     async def get_own_login(self, service: str) -> OwnLoginInfo:
         """Return the addresses for the clients of an app with its own login. This asks the LAN gateways."""
@@ -656,14 +662,17 @@ class Client:
         path = f"services/{_quote_segment(service)}/own-login"
         return await self._call("POST", path, OwnLoginInfo, OwnLoginRequest(own_login))
 
-    async def set_delegates(self, service: str, members: Sequence[str]) -> GroupChangeResponse:
+    async def set_delegates(
+        self, service: str, members: Sequence[str], grants: Sequence[str] = ()
+    ) -> GroupChangeResponse:
         """Set the members who may modify a service in addition to its owner. This replaces the previous list.
 
         Raises:
             CollaError: `not_owner` or `not_found`.
         """
         path = f"services/{_quote_segment(service)}/delegates"
-        return await self._call("POST", path, GroupChangeResponse, DelegatesRequest(tuple(members)))
+        request = DelegatesRequest(tuple(members), tuple(grants))
+        return await self._call("POST", path, GroupChangeResponse, request, timeout_s=inf)
 
     async def list_services(self) -> tuple[ServiceInfo, ...]:
         """Return all services of the group, whether active or not."""
@@ -781,9 +790,9 @@ class Client:
         Store the service's files with `put_object` first, and put the resulting object ID in `request`.
         They are then copied to nodes that may run the service.
         """
-        return await self._call(
-            "POST", "services", ServiceChangeResponse, request, timeout_s=TRANSFER_TIMEOUT_S
-        )
+        may_move = request.grants or request.runs_on or not request.specification.runs_on.allows_any
+        timeout_s = inf if may_move else TRANSFER_TIMEOUT_S  # A volume may have to move first.
+        return await self._call("POST", "services", ServiceChangeResponse, request, timeout_s=timeout_s)
 
     async def get_release_phase(self, name: str, after: int = 0) -> ReleasePhaseInfo:
         """Return the release phase of a service's latest deploy, with its output after the line `after`."""

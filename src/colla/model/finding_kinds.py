@@ -804,6 +804,7 @@ RELAY_NEEDED: Final = FindingKind(
     grouping="{} depend on a public relay, and would be interrupted if the relays failed.",
     role="symptom",
 )
+NODES_NARROWED: Final = FindingKind("nodes_narrowed", dismissal=None, grouping=None)
 RUNS_OUTSIDE_AUDIENCE: Final = FindingKind("runs_outside_audience", dismissal=None, grouping=None)
 SETUP_UNCONFIRMED: Final = FindingKind("setup_unconfirmed", dismissal=None, grouping=None)
 SLOW_DISK: Final = FindingKind("slow_disk", dismissal=None, grouping=None)

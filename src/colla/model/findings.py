@@ -29,6 +29,8 @@ FixAction = Literal[
     "generate_secrets",
     "make_secret",
     "restrict_nodes",
+    "follow_audience",
+    "keep_nodes",
     "take_ownership",
     "accept_transfer",
     "decline_transfer",
@@ -119,6 +121,9 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "generate_secrets": "Run `colla secret set {service} {value} --generate`.",
     "make_secret": "For a password or a key, unset it and run `colla secret set {service} {value}`.",
     "restrict_nodes": "To restrict the nodes too, run `colla service runs-on {service} {value}`.",
+    "follow_audience": "To move it to the audience's nodes, its owner runs "
+    "`colla service set {service} --audience {value}`.",
+    "keep_nodes": "To leave it there, its owner runs `colla service runs-on {service} {value}`.",
     "take_ownership": "Run `colla service set {service} --owner me` to keep it running.",
     "accept_transfer": "To review and accept the offer, run `colla handover accept {value}`.",
     "decline_transfer": "To decline it, run `colla handover decline {value}`.",

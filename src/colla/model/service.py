@@ -223,6 +223,19 @@ class AllowedNodes(msgspec.Struct, frozen=True):
         return set(self.members) <= {*other.members, owner.hex()} and set(self.nodes) <= set(other.nodes)
 
 
+class Narrowing(msgspec.Struct, frozen=True):
+    """The owner's notice of the next allowed nodes, so that a volume can move to them before they apply.
+
+    Attributes:
+        replicas: How many of those nodes must have a current copy before they get the votes.
+        min_replicas: The most disks that a write may need from then on.
+    """
+
+    runs_on: AllowedNodes
+    replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)]
+    min_replicas: Annotated[int, Meta(ge=1)]
+
+
 PROGRAMS_MAX = 32
 PORTS_MAX = 32
 VOLUMES = "/volumes"
@@ -701,7 +714,9 @@ class SettingOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     replicas: str = ""
     """The origin of the number of replicas: `flag`, `files`, or "" if it is unknown."""
     runs_on: str = ""
-    """The origin of the allowed nodes, with the same values as `replicas`."""
+    """The origin of the allowed nodes: a value of `replicas`, `audience` if they follow the audience, or
+    `files-any` if the project's files allow any node. With `files`, any node is only the default.
+    """
     secrets: tuple[str, ...] = ()
     """The secrets that `colla secret set` set, so that a value in a file does not replace them."""
     app: AppOrigin | None = None
@@ -785,6 +800,8 @@ class Service(msgspec.Struct, frozen=True):
     """The ID of the backup, snapshot or service from which it is being filled. It cannot start meanwhile."""
     confines_files: bool = False
     """Whether its allowed nodes also confine the copies of its files that protocol 19 has or would get."""
+    narrowing: Narrowing | None = None
+    """The nodes to which its volume is moving, because its owner is about to exclude the others."""
 
     @property
     def pending_imports(self) -> list[str]:

@@ -43,6 +43,8 @@ from colla.model.text import format_number
 FLAG: Final = "flag"
 FILES: Final = "files"
 API: Final = "api"
+FILES_ANY: Final = "files-any"
+"""The origin of the allowed nodes if the project's files name `any`, which `FILES` has only as a default."""
 SECRET_PREFIX: Final = "secret."
 JOB_PREFIX: Final = "jobs."
 AUDIENCE: Final = "audience"
@@ -156,6 +158,11 @@ def with_setting[SpecificationT: Specification](
 def has_default_size(origins: SettingOrigins) -> bool:
     """Return whether nobody has chosen the size of a service's volume, so it follows the nodes' space."""
     return VOLUME_SIZE in origins.defaults and VOLUME_SIZE not in origins.flags
+
+
+def has_chosen_nodes(runs_on: AllowedNodes, origins: SettingOrigins) -> bool:
+    """Return whether the owner has chosen the allowed nodes, which then do not follow the audience."""
+    return origins.runs_on in (FLAG, FILES_ANY) or (origins.runs_on == FILES and not runs_on.allows_any)
 
 
 def format_setting(path: str) -> str:
@@ -291,7 +298,8 @@ def revert_update(
     if current.replicas != outcome.replicas:
         replicas = current.replicas
         origins = replace(origins, replicas=current.origins.replicas)
-    if now.runs_on != outcome.runs_on or not runs_on.is_within(now.runs_on, owner):
+    follows_kept_audience = origins.runs_on == AUDIENCE and before.specification.audience != now.audience
+    if now.runs_on != outcome.runs_on or not runs_on.is_within(now.runs_on, owner) or follows_kept_audience:
         runs_on = now.runs_on
         origins = replace(origins, runs_on=current.origins.runs_on)
     reverted = {}

@@ -24,7 +24,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from colla.api.services import DISCARD_GRANT, OLD_NODES_GRANT, DeployRequest
+from colla.api.services import DISCARD_GRANT, NARROW_GRANT, OLD_NODES_GRANT, ONE_COPY_GRANT, DeployRequest
 from colla.api.volumes import InitialImportSource
 from colla.files.source_files import read_head, resolve_inside, walk
 from colla.files.text_files import decode_text
@@ -651,6 +651,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
             generated_secrets=self.generated_secrets,
             excludes_old_nodes=OLD_NODES_GRANT in self.options.grants,
             discards_data=DISCARD_GRANT in self.options.grants,
+            grants=tuple(grant for grant in self.options.grants if grant in (NARROW_GRANT, ONE_COPY_GRANT)),
+            recalled=self.options.recalled,
         )
 
 

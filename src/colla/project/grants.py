@@ -14,6 +14,8 @@ grant's name is what `colla deploy --grant` takes:
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
 | `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
 | `hide:PATH` | a version that no longer sees its data there (see `HiddenDataError`) |
+| `narrow` | moving its volume to the nodes of its audience |
+| `one-copy` | an audience that leaves its volume one copy and no backup |
 | `old-nodes` | settings for which so many nodes are too old that the service has no node or no spare |
 | `discard` | replacing a replica that has written data outside its volume |
 | `build` | running the project's code on the deploying machine |
@@ -30,12 +32,14 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.api.services import DISCARD_GRANT, OLD_NODES_GRANT, ServiceInfo
+from colla.api.services import DISCARD_GRANT, NARROW_GRANT, OLD_NODES_GRANT, ONE_COPY_GRANT, ServiceInfo
 from colla.model.errors import CollaError, ErrorDetail
+from colla.model.service import ALL_MEMBERS
+from colla.model.service_settings import has_chosen_nodes
 
 BUILD: Final = "build"
 HIDE_PREFIX: Final = "hide:"
-CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes", "discards_data")
+CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes", "discards_data", "narrows_nodes", "one_copy")
 """The codes of the errors that the user can overrule, by granting the names of their `details`."""
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
 """Returns the service of the given name, or None if there is none."""
@@ -89,7 +93,12 @@ class HiddenDataError(CollaError):
 
 def is_confirmation(name: str) -> bool:
     """Return whether a grant only accepts a risk, and so gives a catalog's app no privilege."""
-    return name.startswith(HIDE_PREFIX) or name in (OLD_NODES_GRANT, DISCARD_GRANT)
+    return name.startswith(HIDE_PREFIX) or name in (
+        OLD_NODES_GRANT,
+        DISCARD_GRANT,
+        NARROW_GRANT,
+        ONE_COPY_GRANT,
+    )
 
 
 def is_local(name: str) -> bool:
@@ -143,10 +152,24 @@ def request_name(name: str, path_name: str) -> Iterator[GrantRequest]:
         yield GrantRequest(f"replace:{name}", f"replace the service {name}, and get its data and secrets")
 
 
-async def list_new_requests(error: GrantRequiredError, find_service: ServiceFinder) -> list[GrantRequest]:
-    """Return the requests of `error` that would allow something that the service does not have already."""
+async def list_new_requests(
+    error: GrantRequiredError, find_service: ServiceFinder, audience: Collection[str] = ()
+) -> list[GrantRequest]:
+    """Return the requests of `error` that would allow something that the service does not have already.
+
+    Args:
+        audience: The deploy's `--audience`. If that restricts, a project gets no other node unasked.
+    """
     service = await find_service(error.service) if error.service else None
-    return [request for request in error.requests if not await _is_held(request.name, service, find_service)]
+    is_chosen = service is not None and has_chosen_nodes(service.specification.runs_on, service.origins)
+    confines = bool(audience) and ALL_MEMBERS not in audience and not is_chosen
+
+    async def is_new(name: str) -> bool:
+        if confines and name.startswith("runs-on:"):
+            return name.removeprefix("runs-on:") not in audience
+        return not await _is_held(name, service, find_service)
+
+    return [request for request in error.requests if await is_new(request.name)]
 
 
 async def _is_held(name: str, service: ServiceInfo | None, find_service: ServiceFinder) -> bool:

@@ -31,6 +31,7 @@ from colla.model.service_ports import list_extra_ports
 from colla.model.service_settings import ServiceSettings, keep_restrictions
 from colla.node.api import backups, restore, services
 from colla.node.api.deploy_settings import merge_request
+from colla.node.api.narrowing import NodeChange
 from colla.node.api.routes import ApiContext
 from colla.node.ingress.service_access import authorize_tunnel
 
@@ -274,5 +275,6 @@ async def test_an_upgrade_that_closes_the_app_says_so(monkeypatch: pytest.Monkey
     monkeypatch.setattr(services, "is_update_unstarted", AsyncMock(return_value=False))
     call = make_call(vault)
     call.node.core = call.core
-    change = await services._update_service(call, body, vault.service, settings, {}, kept, "run")
+    nodes = NodeChange(vault.service)
+    change = await services._update_service(call, body, vault.service, settings, {}, kept, "run", nodes)
     assert "setup_unconfirmed" in [finding.code for finding in change.findings]

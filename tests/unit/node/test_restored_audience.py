@@ -42,6 +42,10 @@ def test_a_copy_does_not_get_an_audience_that_the_owner_has_since_changed() -> N
     assert restore(SAVED, audience=("mine",), owner=b"thief")[0].audience == ()
 
 
+def test_a_private_copy_stays_on_its_audiences_nodes_although_the_original_had_any() -> None:
+    assert restore(replace(SAVED, audience=("mine",)))[0].runs_on == AllowedNodes((b"anna".hex(),))
+
+
 def test_a_copy_gets_no_nodes_and_no_callers_that_the_owner_has_since_excluded() -> None:
     own_nodes = AllowedNodes((b"anna".hex(),))
     copy, codes = restore(SAVED, runs_on=own_nodes, used_by=())

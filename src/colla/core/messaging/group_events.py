@@ -969,7 +969,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetReplicas(service=service, replicas=replicas):
             text = f"{who} set the number of copies of {_service_name(context, service)} to {replicas}"
             return GroupEvent("scaled", text, service, member=me)
-        case SetAllowedNodes(service=service, runs_on=runs_on):
+        case SetAllowedNodes(service=service, runs_on=runs_on, narrowing=None):
             whom = "any member" if runs_on.allows_any else "only the listed computers"
             return GroupEvent(
                 "runs_on_changed",

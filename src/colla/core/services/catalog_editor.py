@@ -86,6 +86,7 @@ from colla.model.service import (
     AllowedNodes,
     Author,
     JobSpec,
+    Narrowing,
     OwnLogin,
     Service,
     SettingOrigins,
@@ -462,12 +463,17 @@ class CatalogEditor:
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def set_allowed_nodes(
-        self, service: ServiceId, runs_on: AllowedNodes, author: MemberId, origin: str = FLAG
+        self,
+        service: ServiceId,
+        runs_on: AllowedNodes,
+        author: MemberId,
+        origin: str = FLAG,
+        narrowing: Narrowing | None = None,
     ) -> RecordItems:
         """Return the records that set which nodes may run the service. Only its owner may do this.
 
         An active service is also activated again, which forces a new election of its scheduler, because the
-        current one may no longer be allowed.
+        current one may no longer be allowed. That is left out if only a `narrowing` begins or ends.
 
         Raises:
             CollaError: `not_found`, `guest` or `not_owner`.
@@ -478,13 +484,12 @@ class CatalogEditor:
             raise CollaError(
                 "not_owner", message, f"Run `colla inspect {entry.service.name}` to see whom to ask."
             )
-        items = [
-            (
-                RecordKey(KIND_RUNS_ON, service),
-                encode_body(self._revise_allowed_nodes(service, runs_on, origin)),
-            )
-        ]
-        return items + (self.activate(service, author) if entry.service.active else [])
+        body = msgspec.structs.replace(
+            self._revise_allowed_nodes(service, runs_on, origin), narrowing=narrowing
+        )
+        items = [(RecordKey(KIND_RUNS_ON, service), encode_body(body))]
+        is_notice = (narrowing or entry.service.narrowing) and runs_on == entry.service.specification.runs_on
+        return items + (self.activate(service, author) if entry.service.active and not is_notice else [])
 
     def _revise_allowed_nodes(
         self, service: ServiceId, runs_on: AllowedNodes, origin: str, owner: MemberId | None = None
@@ -677,7 +682,8 @@ class CatalogEditor:
         """Return the records that make their author the owner, with the same nodes and no delegates."""
         records = entry.records
         service = records.service
-        allowed = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, "", owner)
+        origin = AUDIENCE if entry.allowed_nodes.origin == AUDIENCE else ""
+        allowed = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, origin, owner)
         bodies: dict[str, msgspec.Struct] = {}
         # What the member wrote as an earlier owner counts again, unless it is overwritten.
         if records.written_by(owner, records.versions(KIND_RUNS_ON)):

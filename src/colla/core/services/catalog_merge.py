@@ -260,6 +260,7 @@ def merge_service(
         activated_ms=wanted[0].stamp.wall_ms if wanted else 0,
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
+        narrowing=allowed_nodes.narrowing,
         accepted_hosts=accepted.hosts,
         origin=_merge_origin(records),
         confines_files=allowed_nodes.confines_files,

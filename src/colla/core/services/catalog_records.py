@@ -78,6 +78,7 @@ from colla.model.service import (
     AccessRevisions,
     AllowedNodes,
     Author,
+    Narrowing,
     SettingOrigins,
     SignedSpecification,
     VolumeOrigin,
@@ -232,6 +233,8 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
     """See `Service.confines_files`."""
     excludes_old_nodes: Annotated[bool, Since(20)] = False
     """Whether an allowed node is too old to get the confined files. The mark keeps the service off it."""
+    narrowing: Narrowing | None = None
+    """See `Service.narrowing`. It grants nothing, and a primary that ignores it only delays the move."""
 
 
 class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):

@@ -49,6 +49,7 @@ from colla.model.service import (
     AllowedNodes,
     Author,
     JobSpec,
+    Narrowing,
     OwnLogin,
     SecretText,
     Service,
@@ -56,7 +57,7 @@ from colla.model.service import (
     SignedSpecification,
     VolumeOrigin,
 )
-from colla.model.service_settings import ServiceSettings
+from colla.model.service_settings import FLAG, ServiceSettings
 from colla.model.volume import Consistency
 
 FIRST_EPOCH_MAX = 2**30
@@ -249,6 +250,9 @@ class SetAllowedNodes(WriteRequest, frozen=True):
 
     service: ServiceId
     runs_on: AllowedNodes
+    origin: str = FLAG
+    """See `SettingOrigins.runs_on`."""
+    narrowing: Narrowing | None = None
 
 
 class SetPreferredNode(WriteRequest, frozen=True):
@@ -480,7 +484,7 @@ class ServiceRequests:
                 items = self._editor.delegate(service, delegates, me)
                 return self._editor.keep_audience(service, delegates) + items
             case SetAllowedNodes(runs_on=runs_on):
-                return self._editor.set_allowed_nodes(service, runs_on, me)
+                return self._editor.set_allowed_nodes(service, runs_on, me, request.origin, request.narrowing)
             case SetPreferredNode(node=preferred):
                 self._catalog.require_changeable(service, me)
                 return [(RecordKey(KIND_PREFERRED, service), preferred or b"")]

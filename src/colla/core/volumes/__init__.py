@@ -6,6 +6,7 @@ See docs/explanation/primary-election.md.
 - `quorum`: the quorum, lease and fencing rules, as small pure functions.
 - `branches`: comparing diverged histories, and choosing the one that survives.
 - `placement`: choosing the nodes that store and vote on a volume.
+- `narrowing`: moving a volume onto the nodes that stay allowed.
 - `voter`: the local volume replica, its promises, and replication from the primary.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.

@@ -251,7 +251,7 @@ def update_min_replicas(
     """Return `configuration` with the `min_replicas` and `full_replicas` that apply now.
 
     `min_replicas` rises to 2 once the volume has had enough complete copies and a second node is current.
-    Only the owner's settings and a forced failover lower it.
+    Only the owner's settings, a `Narrowing` and a forced failover lower it.
 
     Args:
         stored: The last transaction that each node, including this primary, has stored under it, or -1.

@@ -6,8 +6,8 @@ the first and the new voters have all earlier writes. A primary that inherits su
 finish nor abandon it, may add non-voters meanwhile to get a second disk.
 
 Invariants: no reconfiguration begins before a quorum has accepted the previous configuration under this
-ballot, only one change of voters is in progress at a time, and the confirmed position never decreases. No
-timeout, and no state of any node, lowers `min_replicas`.
+ballot, only one change of voters is in progress at a time, and the confirmed position never decreases. Only
+the owner lowers `min_replicas`, and never a timeout or the state of a node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.effects import ReplicateToStandbys
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresencePhase
-from colla.core.volumes import invariants, mode_switch, placement, quorum
+from colla.core.volumes import invariants, mode_switch, narrowing, placement, quorum
 from colla.core.volumes.catch_up import PAUSE_S_MAX, CatchUpMeter
 from colla.core.volumes.messages import (
     LISTED_MAX,
@@ -578,13 +578,11 @@ class PrimaryState:
         self.needs_replan = False
         if service.is_too_new:
             return  # The known part may ask for another mode or fewer copies than the owner has chosen.
-        updated = placement.update_min_replicas(
-            configuration, service, self.list_stored_transactions(), self.confirmed
-        )
+        online = self._candidates(service, storage_refusal, leaving, now)
+        updated = self._update_min_replicas(service, online)
         if updated != configuration:
             self._issue_configuration(updated, now)
             return
-        online = self._candidates(service, storage_refusal, leaving, now)
         others = [node for node in configuration.voter_set.voters if node != self._context.me]
         ready = [
             candidate.node
@@ -609,7 +607,8 @@ class PrimaryState:
         # A primary that was asleep or cut off may have missed a node's exclusion. If it left the quorum to
         # that node, only a forced failover would help.
         keeps_vote = moving or self._has_just_reconnected(now)
-        plan = placement.plan_placement(
+        plan = narrowing.plan_move(self._context, service, configuration, online, writes)
+        plan = plan or placement.plan_placement(
             configuration,
             online,
             service.volume_replicas,
@@ -622,6 +621,19 @@ class PrimaryState:
             spreads_over_sites=service.spreads_over_sites,
         )
         self._apply_plan(service, configuration, plan, now)
+
+    def _update_min_replicas(
+        self, service: Service, online: list[placement.VolumeCandidate]
+    ) -> VolumeConfiguration:
+        context = self._context
+        if narrowing.must_lower_min_replicas(context, service, self.configuration, online):
+            return replace(self.configuration, min_replicas=1, full_replicas=())
+        stored = {
+            node: number
+            for node, number in self.list_stored_transactions().items()
+            if narrowing.stays_allowed(context, service, node)
+        }
+        return placement.update_min_replicas(self.configuration, service, stored, self.confirmed)
 
     def _has_just_reconnected(self, now: Instant) -> bool:
         """Return whether this node woke, or saw a peer return, too recently to have dialed all others."""

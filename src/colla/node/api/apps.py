@@ -10,8 +10,9 @@ from colla.core.services.default_size import compute_contribution_needed, comput
 from colla.model.contribution import PolicyRefusal
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.kubernetes import choose_environment
-from colla.model.service import AllowedNodes, ResourceLimits, Service, SignedSpecification, VolumeSpec
+from colla.model.service import ResourceLimits, Service, SignedSpecification, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.node.api.audience import list_audience_nodes, parse_audience
 from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
@@ -25,13 +26,15 @@ routes = RouteTable()
 async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
     """Check which online nodes could run a new app in containers, before anything is downloaded."""
     body = call.body
+    me = call.core.context.require_member()
+    followed = list_audience_nodes(call.core, parse_audience(call, body.audience, None), me)
     wanted = SignedSpecification(
         name="app",
         environment="container",
         limits=ResourceLimits(memory_bytes=body.memory_bytes),
         platforms=body.platforms,
-        runs_on=parse_runs_on(call, body.runs_on) if body.runs_on else AllowedNodes(),
-        owner=call.core.context.require_member(),
+        runs_on=parse_runs_on(call, body.runs_on) if body.runs_on else followed,
+        owner=me,
         version=1,
         object=ObjectId(b""),
         object_bytes=0,
@@ -86,7 +89,9 @@ async def _check_node(call: ApiContext, service: Service, node: NodeId) -> AppNo
     core = call.core
     name = core.node_name(node)
     if not service.allows_node(node, core.membership.owner_of(node)):
-        return AppNodeCheck(name, False, False, f"{name} cannot run it: --runs-on excludes it.")
+        return AppNodeCheck(
+            name, False, False, f"{name} cannot run it: its audience or --runs-on excludes it."
+        )
     where = "" if node == core.context.me else f"{ELSEWHERE}on {name}"
     if (entry := core.context.presence.entry(node)) is None:
         return AppNodeCheck(name, False, False, f"{name} has just gone offline.")

@@ -56,10 +56,9 @@ from colla.model.service import (
     SignedSpecification,
 )
 from colla.model.service_ports import make_ports_private
-from colla.model.service_settings import intersect_callers
+from colla.model.service_settings import FILES, has_chosen_nodes, intersect_callers
 from colla.model.volume import VolumeStatus
-from colla.node.api.audience import MEMBER_PREFIX
-from colla.node.api.deploy_settings import NODE_PREFIX
+from colla.node.api.audience import MEMBER_PREFIX, NODE_PREFIX, list_audience_nodes
 from colla.node.api.deployed_files import create_with_files
 from colla.node.api.key_values import write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
@@ -127,7 +126,7 @@ async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
     return [warning for warnings in checked for warning in warnings]
 
 
-def _list_possible_hosts(call: ApiContext) -> list[str]:
+def list_possible_hosts(call: ApiContext) -> list[str]:
     """Return the names of the other members who have an online node that contributes storage."""
     core = call.core
     storing = [
@@ -172,7 +171,7 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         return []
     name = core.display_name(service)
     if backup_node is None:
-        friends = _list_possible_hosts(call)
+        friends = list_possible_hosts(call)
         friend = friends[0] if len(friends) == 1 else "NAME"
         text = f"All copies of the volume of {name} are at one site, and it has no backup."
         fix = Fix("back_up_all", value=f"member:{friend}" if friends else "DIRECTORY")
@@ -217,7 +216,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     plan = await backups.enable(
         service, target, body.interval_s, body.restored_from, trusts_file=body.trusts_recovery_file
     )
-    has_file = await _open_to_recovery_files(call, target.repository)
+    has_file = await open_to_recovery_files(call, target.repository)
     info = backups.describe_schedule(service)
     info = replace(info, findings=(*info.findings, *await _check_backup_site(call, service)))
     if found := HOSTED_ADDRESS.fullmatch(target.repository):
@@ -251,7 +250,7 @@ async def _enable_all_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnabl
     backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable_all(target, call.body.interval_s, trusts_file=call.body.trusts_recovery_file)
-    has_file = await _open_to_recovery_files(call, target.repository)
+    has_file = await open_to_recovery_files(call, target.repository)
     left_out = sorted(
         call.core.display_name(service)
         for service in backups.list_own_services()
@@ -267,7 +266,7 @@ async def _disable_all_backups(call: ApiCall[None]) -> tuple[BackupScheduleInfo,
     return tuple(map(call.node.backups.describe_schedule, await call.node.backups.disable_all()))
 
 
-async def _open_to_recovery_files(call: ApiContext, repository: str) -> bool:
+async def open_to_recovery_files(call: ApiContext, repository: str) -> bool:
     """Give the member's recovery files a new plan. Return whether one of them now opens `repository`."""
     recovery = call.node.recovery
     if not recovery.list_valid_files():
@@ -581,6 +580,9 @@ def adapt_specification(
         text = "Not all members of its audience are in this group."
         hint = f"Name them again with `colla service set {name} --audience MEMBER`."
         warnings.append(warn_about_service(name, kinds.AUDIENCE_CHANGED, text, hint=hint))
+    if specification.runs_on.allows_any and not has_chosen_nodes(specification.runs_on, manifest.origins):
+        followed = list_audience_nodes(core, specification.audience, core.context.require_member())
+        specification = replace(specification, runs_on=followed)
     if not services.issuperset(specification.used_by or ()):
         specification = replace(
             specification, used_by=tuple(sorted(services & set(specification.used_by or ())))
@@ -748,7 +750,7 @@ async def _continue_backups(
         text = f"Its backups could not be continued. {error}"
         warning = warn_about_service(restored.service, kinds.BACKUPS_STOPPED, text, Fix("enable_backups"))
         return replace(restored, findings=(*restored.findings, warning))
-    await _open_to_recovery_files(call, target.repository)
+    await open_to_recovery_files(call, target.repository)
     return replace(restored, repository=backups.format_address(target.repository))
 
 
@@ -781,8 +783,11 @@ async def create_restored_service(
 
     It cannot start until the caller ends its restore from `source` (see `Service.restore_source`).
     """
+    origins = manifest.origins
+    if origins.runs_on == FILES and manifest.specification.runs_on != specification.runs_on:
+        origins = replace(origins, runs_on="")  # No file has chosen these, so the audience may narrow them.
     written, _ = await create_with_files(
-        call, CreateService(specification, replicas, False, manifest.origins, restore_source=source)
+        call, CreateService(specification, replicas, False, origins, restore_source=source)
     )
     service = Service(written.service, specification, False, 1)
     try:

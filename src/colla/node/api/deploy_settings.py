@@ -12,11 +12,10 @@ from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
 from colla.model.home_directory import add_home, has_managed_home, omit_added_home, with_managed_home
-from colla.model.ids import MemberId, NodeId
+from colla.model.ids import ServiceId
 from colla.model.own_login import OWN_LOGIN, carry_own_login, require_setup
 from colla.model.service import (
     HOME_DIRECTORY,
-    MINE,
     AllowedNodes,
     OwnLogin,
     Service,
@@ -26,6 +25,7 @@ from colla.model.service import (
 from colla.model.service_settings import (
     AUDIENCE,
     FILES,
+    FILES_ANY,
     FLAG,
     OWN_RECORD_SETTINGS,
     SITE_REPLICAS,
@@ -35,6 +35,7 @@ from colla.model.service_settings import (
     ServiceSettings,
     SettingChange,
     format_setting,
+    has_chosen_nodes,
     has_default_size,
     keep_settings,
     list_changes,
@@ -43,14 +44,8 @@ from colla.model.service_settings import (
     parse_unset,
     with_setting,
 )
-from colla.node.api.audience import MEMBER_PREFIX, format_audience
-from colla.node.api.routes import ApiContext, NodeComponents
-
-ANY = "any"
-"""The keyword of a `runs_on` list that allows every node."""
-NODE_PREFIX = "node:"
-"""Precedes the name of a node in a `runs_on` list."""
-
+from colla.node.api.audience import ANY, follow_audience, format_audience, format_runs_on
+from colla.node.api.routes import ApiContext
 
 _NOT_REQUESTED = ("owner", "version", "setup_marker", "signatures", "authors")
 """The fields of a specification that no request sets, and that a deploy takes from the current one."""
@@ -99,15 +94,7 @@ def merge_request(
         default_replicas,
         unset="replicas" in unset,
     )
-    runs_on, runs_on_origin = merge_setting(
-        (have.runs_on, origins.runs_on),
-        (
-            requested.runs_on if body.runs_on or not requested.runs_on.allows_any else None,
-            FLAG if "runs_on" in asked.flags else asked.source,
-        ),
-        AllowedNodes(),
-        unset="runs_on" in unset,
-    )
+    runs_on, runs_on_origin = _merge_runs_on(body, requested.runs_on, current, unset="runs_on" in unset)
     flags = {*kept, *asked.flags, *(origins.flags if asked.source != FILES else ())}
     merged = ServiceSettings(
         replace(keep_settings(have, requested, kept), runs_on=runs_on, own_login=own_login),
@@ -152,6 +139,44 @@ def _manage_home(settings: ServiceSettings, before: SettingOrigins, body: Deploy
     return replace(settings, specification=add_home(settings.specification), origins=origins)
 
 
+def _merge_runs_on(
+    body: DeployRequest, requested: AllowedNodes, current: ServiceSettings, *, unset: bool
+) -> tuple[AllowedNodes, str]:
+    have = current.specification.runs_on
+    origin = FILES if current.origins.runs_on == FILES_ANY else current.origins.runs_on
+    # A program that edits a specification sends the nodes back as they were, which chooses nothing.
+    is_given = bool(body.runs_on) or not (requested.allows_any or (requested, origin) == (have, AUDIENCE))
+    source = FLAG if "runs_on" in body.origins.flags else body.origins.source
+    if not is_given and source != FILES and not unset:
+        return have, current.origins.runs_on
+    runs_on, origin = merge_setting(
+        (have, origin), (requested if is_given else None, source), AllowedNodes(), unset=unset
+    )
+    return runs_on, FILES_ANY if origin == FILES and body.runs_on == (ANY,) else origin
+
+
+def confine_to_audience(
+    call: ApiContext, body: DeployRequest, settings: ServiceSettings, existing: Service | None
+) -> Service:
+    """Return the service as a deploy of `settings` leaves it, with the nodes that follow from its audience.
+
+    Only a deploy that sets the audience, or that drops a choice of nodes, changes them. Any other would
+    confirm unseen what a delegate or an administrator has done to the audience.
+    """
+    owner = call.core.context.require_member()
+    before = existing or Service(ServiceId(b""), settings.specification, body.activate, 1, adopted_by=owner)
+    after = replace(before, specification=settings.specification, origins=settings.origins)
+    is_decided = (
+        existing is None
+        or (AUDIENCE in body.origins.flags and AUDIENCE not in body.recalled)
+        or settings.specification.audience != before.specification.audience
+        or settings.specification.runs_on != before.specification.runs_on
+        or "runs_on" in parse_unset(body.unset)
+        or has_chosen_nodes(before.specification.runs_on, before.origins)
+    )
+    return follow_audience(call.core, after) if is_decided else after
+
+
 def _merge_own_login(body: DeployRequest, current: ServiceSettings | None) -> OwnLogin:
     """Return `own_login` after a deploy, which can neither end it nor say that the set-up is done."""
     if current is None or current.specification.own_login == "no":
@@ -189,23 +214,12 @@ def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
     after = call.core.catalog.service(before.id) or before
     changes = list_changes(ServiceSettings.from_service(before), ServiceSettings.from_service(after))
     if before.specification.runs_on != after.specification.runs_on:
-        allowed = (" ".join(format_runs_on(call.node, service)) for service in (before, after))
+        allowed = (" ".join(format_runs_on(call.core, service)) for service in (before, after))
         changes.append(SettingChange(format_setting("runs_on"), values=" -> ".join(allowed)))
     if before.specification.audience != after.specification.audience:
         audiences = (" ".join(format_audience(call.core, service)) for service in (before, after))
         changes.append(SettingChange(AUDIENCE, values=" -> ".join(audiences)))
     return changes
-
-
-def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
-    """Return the members and nodes that may run a service, as the selectors of a `runs_on` list."""
-    core = node.core
-    runs_on = service.specification.runs_on
-    if runs_on.allows_any:
-        return (ANY,)
-    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(member)) for member in runs_on.members)))
-    names = [MEMBER_PREFIX + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
-    return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(node))) for node in runs_on.nodes))
 
 
 async def is_update_unstarted(call: ApiContext, service: Service) -> bool:

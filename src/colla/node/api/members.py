@@ -65,6 +65,7 @@ from colla.model.own_login import warn_about_setup
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.alerts.subscriptions import list_alert_warnings
+from colla.node.api.audience import find_exposure, follow_delegates
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
@@ -75,6 +76,7 @@ from colla.node.api.local_node import (
     list_network_warnings,
     warn_about_missing_links,
 )
+from colla.node.api.narrowing import NARROWING_ERRORS, change_access
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
@@ -209,13 +211,15 @@ def _list_confirmation_requests(core: Core) -> list[Finding]:
 
 
 def _check_own_services(core: Core) -> list[Finding]:
-    """Return a warning for each of the member's services that is closed or loses writes."""
+    """Return a warning for each of the member's services that is closed, exposed or loses writes."""
     warnings = []
     for service in core.catalog.services():
         name = core.display_name(service)
         if service.owner == core.membership.owner_of(core.identity.node):
             if service.active and service.specification.own_login == "setup":
                 warnings.append(warn_about_setup(name))
+            if not service.trashed_ms and (exposure := find_exposure(core, service)):
+                warnings.append(exposure)
             # Only the node that runs a replica can detect writes outside its volume.
             texts = core.group_events.unpersisted_write_warnings().get(service.id, {})
             warnings += [
@@ -548,9 +552,19 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferSe
 
 
 @routes.post(
-    "services/{name}/delegates", "not_found", "not_owner", "guest", "too_many_delegates", *WRITE_ERRORS
+    "services/{name}/delegates",
+    "not_found",
+    "not_owner",
+    "guest",
+    "too_many_delegates",
+    *NARROWING_ERRORS,
+    *WRITE_ERRORS,
 )
 async def _set_delegates(call: ApiCall[DelegatesRequest]) -> GroupChangeResponse:
     """Set the members who may modify a service in addition to its owner."""
     members = tuple(call.resolve_member(name) for name in call.body.members)
-    return await _submit_group_change(call, SetDelegates(call.resolve_service().id, members))
+    service = call.resolve_service()
+    after = follow_delegates(call.core, service, members)
+    request = SetDelegates(service.id, members)
+    written, findings = await change_access(call, service, after, request, call.body.grants)
+    return GroupChangeResponse(written.copies, findings)

@@ -55,7 +55,6 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetAcceptedHosts,
     SetActive,
-    SetAllowedNodes,
     SetAudience,
     SetReplicas,
     SetSecrets,
@@ -92,6 +91,7 @@ from colla.model.service import (
 from colla.model.service_settings import (
     API,
     AUDIENCE,
+    FLAG,
     SECRET_PREFIX,
     ServiceSettings,
     SettingChange,
@@ -99,25 +99,38 @@ from colla.model.service_settings import (
 )
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import (
+    ANY,
     MEMBER_PREFIX,
+    NODE_PREFIX,
+    find_exposure,
+    follow_audience,
     format_audience,
+    format_runs_on,
+    list_audience_nodes,
+    list_readers,
     parse_audience,
     warn_about_audience,
+    with_allowed_nodes,
 )
 from colla.node.api.base_urls import add_default_url
 from colla.node.api.container_output import explain_containers
 from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.deploy_settings import (
-    ANY,
-    NODE_PREFIX,
+    confine_to_audience,
     describe_changes,
-    format_runs_on,
     is_update_unstarted,
     merge_request,
 )
 from colla.node.api.deployed_files import create_with_files, place_files
 from colla.node.api.diagnostics import list_name_conflicts
-from colla.node.api.exclusion import warn_about_allowed_nodes
+from colla.node.api.narrowing import (
+    NARROWING_ERRORS,
+    NodeChange,
+    apply_node_change,
+    change_access,
+    describe_node_change,
+    plan_node_change,
+)
 from colla.node.api.old_nodes import check_old_nodes, warn_about_old_nodes
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
@@ -128,6 +141,7 @@ from colla.node.api.routes import (
     RouteTable,
     parse_object_id,
 )
+from colla.node.api.sole_copy import back_up_sole_copy
 from colla.node.api.succession import warn_about_owner
 from colla.node.api.unpersisted import check_nothing_discarded, list_unpersisted_data, replaces_replicas
 from colla.node.api.volume_size import warn_about_size
@@ -238,7 +252,9 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         orphaned=core.membership.former_member(service.owner) is not None,
         purge_at_s=purge_at_s(service),
         is_unfinished=bool(service.restore_source),
-        runs_on=format_runs_on(node, service),
+        runs_on=format_runs_on(core, service),
+        readers=list_readers(core, service),
+        exposure=find_exposure(core, service),
         audience=format_audience(core, service),
         can_use=me is not None and can_use(core, service, me),
         dispatcher_missing=not core.context.dispatchers_for(service.id),
@@ -698,6 +714,7 @@ async def _list_unpersisted(call: ApiCall[None]) -> tuple[UnpersistedData, ...]:
     "service_removed",
     "old_nodes",
     "discards_data",
+    *NARROWING_ERRORS,
     "not_supported",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
@@ -754,6 +771,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
+    confined = confine_to_audience(call, body, settings, existing)
+    settings = ServiceSettings(confined.specification, settings.replicas, confined.origins)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.services.keyring.encrypt_variables(existing, settings.specification)
         signed = core.services.signer.sign_deploy(existing, encrypted, kept)
@@ -764,25 +783,50 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         check_old_nodes(core.context, existing, settings.specification)
     values = await _add_single_sign_on_secrets(body, settings, existing)
     release = plan_release_phase(call, body, settings, existing)
+    nodes = await plan_node_change(call, existing, confined, body.grants)
     if existing is not None:
         planned = msgspec.structs.replace(existing, specification=settings.specification)
         files = await place_files(call, planned, body.transfer)
-        updated = await _update_service(call, body, existing, settings, values, kept, release)
+        updated = await _update_service(call, body, existing, settings, values, kept, release, nodes)
         return msgspec.structs.replace(updated, files=files)
+    return await _create_service(call, body, settings, values, release, nodes)
+
+
+async def _create_service(
+    call: ApiContext,
+    body: DeployRequest,
+    settings: ServiceSettings,
+    values: dict[str, str],
+    release: ReleaseAction,
+    nodes: NodeChange,
+) -> ServiceChangeResponse:
+    core = call.core
     _check_mounts_unchanged(body, None, settings.specification)
-    activate = body.activate and not values
+    activate = body.activate and not (values or nodes.backup)
     creation = CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
     written, files = await create_with_files(call, creation, body.transfer)
+    try:
+        backup = await _back_up_new_volume(call, written.service, nodes)
+    except CollaError:
+        await call.submit(RemoveService(written.service))
+        raise
     if values:
         written = await call.submit(SetSecrets(written.service, _to_secret_texts(values)))
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
     findings = (*list_name_conflicts(core, written.service), *_check_audience(call, written.service))
-    findings += _check_size(call, written.service, None) + response.findings
+    findings += _check_size(call, written.service, None) + response.findings + backup
     return msgspec.structs.replace(
         response, findings=findings, release=_get_release_id(call, written, release), files=files
     )
+
+
+async def _back_up_new_volume(
+    call: ApiContext, service_id: ServiceId, nodes: NodeChange
+) -> tuple[Finding, ...]:
+    service = call.core.catalog.service(service_id)
+    return await back_up_sole_copy(call, service, nodes.backup) if service and nodes.backup else ()
 
 
 def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, ...]:
@@ -863,6 +907,7 @@ async def _update_service(
     secrets: dict[str, str],
     kept_paths: list[str],
     release: ReleaseAction,
+    nodes: NodeChange,
 ) -> ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
     core = call.core
@@ -885,15 +930,21 @@ async def _update_service(
     has_changes = settings != ServiceSettings.from_service(existing)
     after_failure = has_changes and await is_update_unstarted(call, existing)
     is_new_version = settings.specification != existing.specification
+    expected = existing
+    if existing.volume_replicas and nodes.has_steps:
+        _check_access_unchanged(call, existing)
+        findings += (await apply_node_change(call, existing, nodes))[1]
+        expected = with_allowed_nodes(existing, settings.specification.runs_on, settings.origins.runs_on)
+    else:
+        findings += await describe_node_change(call, existing, nodes)
     # In a guarded release, the primary takes the snapshot once the old version has stopped.
     if existing.specification.volume and is_new_version and release != "run":
         findings += (await snapshot_before_change(call, existing, "update"))[1]
-    findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
     is_outdated = existing.is_too_new or not (
         existing.confines_files or existing.specification.runs_on.allows_any
     )
     if has_changes or values or removed or release != "keep" or is_outdated:
-        _check_access_unchanged(call, existing)
+        _check_access_unchanged(call, expected)
         _check_mounts_unchanged(body, core.catalog.service(existing.id), settings.specification)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
@@ -909,6 +960,8 @@ async def _update_service(
                 is_deploy=True,
             )
         )
+    if not existing.volume_replicas:
+        findings += await _back_up_new_volume(call, existing.id, nodes)
     changes = describe_changes(call, existing)
     changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
     changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]
@@ -922,6 +975,8 @@ async def _update_service(
     findings += _check_size(call, existing.id, existing.specification.volume)
     if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
         findings += _check_audience(call, existing.id)
+    else:
+        findings += filter(None, [find_exposure(core, core.catalog.service(existing.id) or existing)])
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
         findings.append(warn_about_service(core.display_name(existing), kinds.SETTINGS_KEPT, text))
@@ -960,7 +1015,11 @@ def _merge_volume_spec(
             else requested.max_size_bytes,
             consistency_source=before.consistency_source if "consistency" in unspecified else source,
         )
-    owned = msgspec.structs.replace(specification, owner=call.core.context.require_member())
+    me = call.core.context.require_member()
+    runs_on = specification.runs_on
+    if runs_on.allows_any and not body.runs_on:
+        runs_on = list_audience_nodes(call.core, specification.audience, me)
+    owned = msgspec.structs.replace(specification, owner=me, runs_on=runs_on)
     default_bytes = compute_default_size(
         call.core.context, Service(ServiceId(b""), owned, False, 1), requested
     )
@@ -1019,18 +1078,26 @@ async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = parse_runs_on(call, call.body.runs_on)
     service = call.resolve_service()
-    findings = await warn_about_allowed_nodes(call, service, runs_on)
-    written: ServiceWritten = await call.submit(SetAllowedNodes(service.id, runs_on))
+    nodes = await plan_node_change(call, service, with_allowed_nodes(service, runs_on, FLAG), ())
+    written, findings = await apply_node_change(call, service, nodes)
     return msgspec.structs.replace(_build_change_response(call, written), findings=findings)
 
 
-@routes.post("services/{name}/audience", "bad_option", *_SERVICE_WRITE_ERRORS, dashboard="write")
+@routes.post(
+    "services/{name}/audience", "bad_option", *NARROWING_ERRORS, *_SERVICE_WRITE_ERRORS, dashboard="write"
+)
 async def _set_audience(call: ApiCall[AudienceRequest]) -> ServiceChangeResponse:
-    """Set who may use a service. Nothing restarts, and the connections of everyone else are closed."""
+    """Set who may use a service. The connections of everyone else are closed.
+
+    If the owner sets it and has not chosen the allowed nodes, they follow, and the service moves to them.
+    """
     service = call.resolve_service()
     audience = parse_audience(call, call.body.audience, service)
-    written: ServiceWritten = await call.submit(SetAudience(service.id, audience))
-    findings = _check_audience(call, service.id)
+    specification = msgspec.structs.replace(service.specification, audience=audience)
+    after = follow_audience(call.core, msgspec.structs.replace(service, specification=specification))
+    request = SetAudience(service.id, audience)
+    written, findings = await change_access(call, service, after, request, call.body.grants)
+    findings += _check_audience(call, service.id)
     return msgspec.structs.replace(_build_change_response(call, written), findings=findings)
 
 

@@ -114,6 +114,8 @@ const CONFIRMATIONS = {
   hides_data: texts.deploy.hideData,
   old_nodes: texts.deploy.excludeOldNodes,
   discards_data: texts.deploy.discardData,
+  narrows_nodes: texts.deploy.narrowNodes,
+  one_copy: texts.deploy.keepOneCopy,
 }
 
 /** If a deploy was refused for a risk that one can accept, a button that calls `confirm(grants, form)`. */

@@ -2,14 +2,15 @@
 
 import { request, servicePath, session, updateContribution } from './api.js'
 import { AppUpgrade } from './app-upgrade.js'
+import { useAudienceChange } from './audience.js'
 import {
-  ActionButton, Card, ConfirmButton, ErrorNotice, Field, Form, handleSubmit, isUp, listOrEmpty, Properties,
+  ActionButton, Card, ConfirmButton, ErrorNotice, Field, handleSubmit, isUp, listOrEmpty, Properties,
   ReplicaStepper, runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
 import { findPanel } from './finding-kinds.js'
 import { EnableOwnLogin, OwnLogin } from './own-login.js'
 import { formatSize, texts } from './texts.js'
-import { html, useState } from './vendor/preact-htm.js'
+import { html } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
 import { Findings, InviteButton } from './warnings.js'
 
@@ -24,6 +25,7 @@ export default function ServiceStatus({ service, status, health, refresh }) {
   const isAtRisk = ['no_spare', 'unconfirmed', 'partly_safe']
     .includes(health?.services?.find(one => one.service === service.name)?.level)
   const risks = isAtRisk ? health.causes.filter(one => one.services.includes(service.name)) : []
+  const exposure = service.exposure ? [service.exposure] : []
   const notices = status.findings
     .filter(one => findPanel(one) === 'service')
     .filter(one => one.service === service.name)
@@ -31,7 +33,7 @@ export default function ServiceStatus({ service, status, health, refresh }) {
     <${Problems} ...${{ service, nodes, status, refresh }} />
     ${service.release_notice && html`<${Warning} text=${service.release_notice}>
       <a class="button" href=${serviceHref(service.name, 'release')}>${labels.showRelease}</a><//>`}
-    <${Findings} findings=${[...notices, ...risks]} ...${{ status, refresh }} />
+    <${Findings} findings=${[...exposure, ...notices, ...risks]} ...${{ status, refresh }} />
     <div class="row">
       <div>
         <${OwnLogin} ...${{ service, status, refresh }} />
@@ -117,22 +119,24 @@ function SecretsForm({ service, refresh }) {
   </form>`
 }
 
-/** Sets who may use the service, and offers to restrict its nodes too. */
+/** Sets who may use the service, and shows what that has done to its nodes. */
 function AudienceForm({ service, status, refresh }) {
-  const [findings, setFindings] = useState([])
-  const save = async fields => {
-    const audience = fields.audience.split(/[\s,]+/).filter(Boolean)
-    setFindings((await request('POST', `${servicePath(service.name)}/audience`, { audience })).findings)
-  }
+  const [save, busy, notice, result, reset] = useAudienceChange(service.name, refresh)
+  const submit = form => save(new FormData(form).get('audience').split(/[\s,]+/).filter(Boolean))
+  const findings = result?.findings.filter(one => one.text !== service.exposure?.text) ?? []
   const dismiss = () => {
-    setFindings([])
+    reset()
     return refresh()
   }
   return html`<details class="spaced"><summary>${labels.changeAudience}</summary>
-    <${Form} submit=${labels.saveAudience} action=${save} refresh=${refresh} keep>
+    <form onSubmit=${handleSubmit(submit)}>
       <${Field} label=${labels.audience} name="audience" required hint=${labels.audienceHint}
-        initial=${service.audience.join(' ')} /><//>
-    <${Findings} findings=${findings} status=${status} refresh=${dismiss} />
+        initial=${service.audience.join(' ')} />
+      <button aria-disabled=${busy}>${busy ? texts.working : labels.saveAudience}</button>
+    </form>
+    <div class="spaced">
+      ${notice}<${Findings} findings=${findings} status=${status} refresh=${dismiss} />
+    </div>
   </details>`
 }
 
@@ -149,6 +153,7 @@ function Details({ service, status, refresh }) {
     [labels.version, service.version],
     [labels.access, isPublic ? labels.public : restricted],
     [labels.audience, service.audience.map(entry => labels.audiences[entry] || entry).join(', ')],
+    [labels.readers, labels.listReaders(service.readers)],
     ...command.length && !service.origins.app
       ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
     ...raw_tcp ? [[labels.connect, html`<samp>colla port-forward ${service.name}</samp>`]] : [],

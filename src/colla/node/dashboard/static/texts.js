@@ -245,6 +245,14 @@ export const texts = {
     audienceHint: 'Names of members and guests, “members” for all but guests, or “mine” for nobody else.',
     changeAudience: 'Change who may use it',
     saveAudience: 'Set audience',
+    readers: 'Who can read its data',
+    listReaders: names =>
+      `${names.map(name => name === 'members' ? 'All members' : name).join(', ')} and administrators`,
+    followAudience: 'Move it to the audience’s computers',
+    consents: { narrows_nodes: 'Move it', one_copy: 'Keep only one copy' },
+    secondCopy: 'For a second copy, add a member to the audience. Or save a recovery file first, and colla '
+      + 'keeps an encrypted backup on another member’s computer.',
+    saveRecovery: 'Save a recovery file',
     readOnly: owner => `Only ${owner} and administrators can change this service.`,
     start: 'Start',
     stop: 'Stop',
@@ -436,6 +444,8 @@ export const texts = {
     chooseFiles: 'Choose files',
     files: (files, size) => `${count(files, 'file')}, ${size}`,
     noEmptyDirectories: 'Browsers leave out empty directories here. To include them, drop the directory.',
+    narrowNodes: 'Move it to the audience’s computers',
+    keepOneCopy: 'Keep only one copy',
     hideData: 'Continue without this data',
     discardData: 'Discard those files',
     excludeOldNodes: 'Continue without these computers',

@@ -4,6 +4,7 @@
 // something asks first and says what it will do, and only the commands in this file are offered for copying.
 
 import { encode, request, servicePath, session, updateContribution } from './api.js'
+import { FollowAudienceButton } from './audience.js'
 import {
   ActionButton, Copyable, ErrorNotice, Field, Form, isUp, serviceHref, useAction, Warning,
 } from './components.js'
@@ -90,6 +91,8 @@ const labels = {
   takeOwnership: 'Take ownership',
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
+  keepNodes: 'Leave it where it is',
+  confirmKeepNodes: service => `Let members outside the audience go on reading the data of ${service}?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
   reviewOffer: 'Review the offer',
   replaceToken: 'Make a new code',
@@ -322,6 +325,12 @@ const SERVICE_BUTTONS = {
   restrict_nodes: ({ fix: { value }, name, path, ask, ifAllowed }) =>
     ifAllowed(ask(labels.restrictNodes, labels.confirmRestrictNodes(name),
       () => request('POST', `${path}/runs-on`, { runs_on: value.split(' ') }))),
+  // Only the owner's change moves a service, so a delegate or an administrator asks too.
+  follow_audience: ({ service, refresh, askMember }) =>
+    askMember(service.owner) || html`<${FollowAudienceButton} ...${{ service, refresh }} />`,
+  keep_nodes: ({ service, name, path, ask, askMember }) => askMember(service.owner)
+    || ask(labels.keepNodes, labels.confirmKeepNodes(name),
+      () => request('POST', `${path}/runs-on`, { runs_on: service.runs_on })),
   take_ownership: ({ name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
   rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`
@@ -389,10 +398,11 @@ export function Fixes({ finding, status, refresh, buttons, fallback }) {
   const draw = fix => {
     const context = { fix, status, refresh, ask, askMember }
     if (fix.action in SERVICE_BUTTONS) {
-      const { name, owner, can_modify, specification } = findService(fix.service) || {}
+      const service = findService(fix.service)
+      const { name, owner, can_modify, specification } = service || {}
       const ifAllowed = button => !can_modify && askMember(owner) || button
       const path = servicePath(fix.service)
-      return name && SERVICE_BUTTONS[fix.action]({ ...context, name, path, specification, ifAllowed })
+      return name && SERVICE_BUTTONS[fix.action]({ ...context, service, name, path, specification, ifAllowed })
     }
     const node = status.nodes.find(one => fix.node ? one.name === fix.node : one.me)
       // A node that has not joined is not in the list.
