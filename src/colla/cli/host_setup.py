@@ -29,7 +29,7 @@ from colla.platforms import IS_LINUX, LINUX_HINT
 
 ENVIRONMENTS_WAIT_S: Final = 20.0
 CONTRIBUTE_CONTAINERS: Final = ("node", "contribute", "--environments", "+container")
-PROGRAM_TOOLS: Final = ("sandbox", "fuse")
+PROGRAM_TOOLS: Final = ("sandbox", "fuse", "sleep_handover")
 CONTAINER_TOOLS: Final = ("podman", "memory_cgroup")
 OPTIONAL_TOOLS: Final = ("git", "restic")
 """A new node is not offered these, because it runs every app without them."""

@@ -13,6 +13,7 @@ import platform
 import re
 import shlex
 import shutil
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -45,6 +46,25 @@ USER_BUS_STEPS: Final = ("systemctl --user daemon-reload", "systemctl --user sta
 SUBORDINATE_ID_FIRST: Final = 100_000
 SUBORDINATE_ID_COUNT: Final = 65_536
 RELEASES_WITHOUT_PODMAN_4: Final = ("buster", "bullseye", "focal", "jammy")
+PRE_DOWN_PATH: Final = "etc/NetworkManager/dispatcher.d/pre-down.d/colla"
+_LOGIND: Final = "org.freedesktop.login1 /org/freedesktop/login1 org.freedesktop.login1.Manager"
+PRE_DOWN_LINES: Final = (
+    "#!/bin/sh",
+    "# Keeps the network up before sleep, for at most 4.5 s, while colla hands its apps over.",
+    "export PATH=/usr/bin:/bin",
+    "find /run/colla-waited -newermt -5sec 2>/dev/null | grep -q . && exit",
+    f'timeout 4.5 sh -c "while busctl get-property {_LOGIND} PreparingForSleep | grep -q true'
+    f' && busctl call {_LOGIND} ListInhibitors | grep -qw colla; do sleep 0.1; done"'
+    " || touch /run/colla-waited",
+)
+"""The script for which NetworkManager waits before it disconnects an interface.
+
+It runs as root, so it uses only system programs, and none of its arguments. Any user can take an inhibitor
+with colla's name, which gains nothing but that wait. NetworkManager runs the script for one interface after
+another, so a wait that has timed out is not repeated for the next.
+
+Source: `src/nm-dispatcher/nm-dispatcher.c` and `_handle_device_takedown` in `src/core/nm-manager.c`.
+"""
 
 
 class PackageManager(msgspec.Struct, frozen=True):
@@ -113,6 +133,7 @@ def find_missing_prerequisites() -> list[MissingPrerequisite]:
     if is_node_image():
         return [MissingPrerequisite(item.code, item.text, hint=IMAGE_HINT) for item in for_programs]
     others = (
+        _check_sleep_handover(),
         _check_podman(),
         _check_memory_cgroup(),
         _check_program(kinds.GIT, "deploy from Git URLs"),
@@ -120,6 +141,18 @@ def find_missing_prerequisites() -> list[MissingPrerequisite]:
     )
     missing = [*for_programs, *filter(None, others)]
     return missing if _find_package_manager() else list(map(_leave_packages_to_owner, missing))
+
+
+def disconnects_before_handover() -> bool:
+    """Return whether NetworkManager runs, and would take the network down as soon as a sleep is announced."""
+    if not (SYSTEM_ROOT / "run/NetworkManager").is_dir():
+        return False
+    if tuple(_read_system_file(PRE_DOWN_PATH).splitlines()) != PRE_DOWN_LINES:
+        return True
+    # NetworkManager skips a script that fails these checks.
+    status = (SYSTEM_ROOT / PRE_DOWN_PATH).stat()
+    checked = stat.S_IXUSR | stat.S_IWGRP | stat.S_IWOTH | stat.S_ISUID
+    return status.st_uid != SYSTEM_ROOT.stat().st_uid or status.st_mode & checked != stat.S_IXUSR
 
 
 def build_setup_command(missing: Sequence[MissingPrerequisite]) -> str:
@@ -212,6 +245,17 @@ def _check_fuse() -> MissingPrerequisite | None:
             kinds.FUSE.code, f"{effect}, because you cannot open /dev/fuse.", hint=hint
         )
     return None
+
+
+def _check_sleep_handover() -> MissingPrerequisite | None:
+    if not (service_units.has_systemd() and disconnects_before_handover()):
+        return None
+    text = (
+        "Before this computer sleeps, it cannot hand its apps over, because NetworkManager disconnects first."
+    )
+    lines = " ".join('"' + line.replace('"', r"\"") + '"' for line in PRE_DOWN_LINES)
+    step = f'printf "%s\\n" {lines} | install -D -m 755 /dev/stdin /{PRE_DOWN_PATH}'
+    return MissingPrerequisite(kinds.SLEEP_HANDOVER.code, text, root_steps=(step,))
 
 
 def _check_podman() -> MissingPrerequisite | None:

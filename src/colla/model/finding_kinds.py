@@ -776,6 +776,7 @@ SANDBOX: Final = FindingKind("sandbox", dismissal=None, grouping=None)
 SANDBOX_MISSING: Final = FindingKind(
     "sandbox_missing", dismissal=Dismissal("no-sandbox", "tool", is_settled=False), grouping=None
 )
+SLEEP_HANDOVER: Final = FindingKind("sleep_handover", dismissal=None, grouping=None)
 TASK: Final = FindingKind("task", dismissal=None, grouping=None)
 TOOLS: Final = FindingKind("tools", dismissal=None, grouping=None)
 TRACKING: Final = FindingKind("tracking", dismissal=None, grouping=None)

@@ -3,6 +3,7 @@
 logind delays sleep, by default for five seconds, while a process holds a "delay" inhibitor lock, and
 announces sleep with the `PrepareForSleep` signal (https://systemd.io/INHIBITOR_LOCKS). `systemd-inhibit`
 holds the lock and `gdbus` receives the signal. If either is unavailable, the group treats sleep like a crash.
+It does so too if NetworkManager would disconnect before a stopped program's last writes have left.
 
 Invariant: both programs exit when their stdin closes, so neither outlives the node.
 """
@@ -17,6 +18,7 @@ from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
+from colla.host.prerequisites import disconnects_before_handover
 from colla.model.errors import CollaError
 
 log = logging.getLogger(__name__)
@@ -75,7 +77,10 @@ async def hand_over_on_sleep(
             if SLEEP_SIGNAL not in line and WAKE_SIGNAL not in line:
                 continue
             try:
-                await hand_over(SLEEP_SIGNAL in line)
+                if SLEEP_SIGNAL in line and disconnects_before_handover():
+                    log.info("sleeping without a handover, because NetworkManager does not wait for one")
+                else:
+                    await hand_over(SLEEP_SIGNAL in line)
             except CollaError as error:
                 log.warning("the handover at sleep or wake-up failed: %s", error)
             await inhibitor.aclose()

@@ -8,6 +8,7 @@ import pty
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from colla.api.health import HealthResponse
 from colla.cli.host_setup import report_setup
 from colla.cli.output import CommandOutput
 from colla.client.client import Client
+from colla.host.prerequisites import PRE_DOWN_PATH, disconnects_before_handover
 from colla.model.contribution import full_contribution
 from colla.model.findings import Finding
 
@@ -225,3 +227,53 @@ def test_enabling_backups_offers_only_restic(colla: RunColla) -> None:
     command = find_command(colla("backup", "enable", "--all", "--to", "member:ben"))
     assert "restic" in command
     assert "bubblewrap" not in command
+
+
+@pytest.fixture
+def pre_down(colla: RunColla, computer: Computer, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Run what a new node offers on a computer with NetworkManager, and return the installed script."""
+    monkeypatch.setattr("colla.host.service_units.has_systemd", lambda: True)
+    computer.install(*TOOLS)
+    assert not disconnects_before_handover()
+    (computer.root / "run/NetworkManager").mkdir(parents=True)
+    assert disconnects_before_handover()
+    sudo, *shell, steps = shlex.split(find_command(colla("group", "create", "choir", "--no-up")))
+    assert (sudo, steps.count(" /etc/")) == ("sudo", 1)
+    redirected = steps.replace(" /etc/", f" {computer.root}/etc/")
+    subprocess.run([*shell, redirected], env={"PATH": os.defpath}, umask=0, check=True)
+    return computer.root / PRE_DOWN_PATH
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o775, 0o757, 0o4755])
+def test_setup_command_installs_a_script_that_network_manager_accepts(pre_down: Path, mode: int) -> None:
+    assert not disconnects_before_handover()
+    pre_down.chmod(mode)
+    assert disconnects_before_handover()
+    pre_down.chmod(0o755)
+    pre_down.write_text("#!/bin/sh\n")
+    assert disconnects_before_handover()
+
+
+@pytest.mark.parametrize(
+    ("preparing", "inhibitors", "least_s", "most_s"),
+    [
+        ("echo b false", "echo '\"colla\"'", 0.0, 2.0),
+        ("exit 1", "exit 1", 0.0, 2.0),
+        ("echo b true", "echo '\"NetworkManager\"'", 0.0, 2.0),
+        ("echo b true", "echo >>$0.polls; [ $(wc -l <$0.polls) -gt 5 ] || echo '\"colla\"'", 0.5, 4.0),
+        ("echo b true", "echo '\"colla\"'", 4.0, 5.0),
+        ("sleep 60", "", 4.0, 5.0),
+    ],
+    ids=["no-sleep", "no-logind", "no-colla", "handover", "endless-handover", "hung-bus"],
+)
+def test_script_delays_only_a_sleep_and_all_interfaces_together_for_less_than_five_seconds(
+    pre_down: Path, computer: Computer, preparing: str, inhibitors: str, least_s: float, most_s: float
+) -> None:
+    cases = f"*PreparingForSleep) {preparing};; *ListInhibitors) {inhibitors};;"
+    computer.write("system/busctl", f'#!/bin/sh\ncase "$*" in {cases} esac')
+    script = pre_down.read_text().replace("PATH=", f"PATH={computer.root}/system:")
+    pre_down.write_text(script.replace("/run/", f"{computer.root}/run/"))
+    began_s = time.monotonic()
+    for interface in ("wlan0", "eth0"):
+        subprocess.run([pre_down, interface, "pre-down"], env={}, capture_output=True, check=True)
+    assert least_s <= time.monotonic() - began_s < most_s

@@ -9,14 +9,24 @@ from pathlib import Path
 import pytest
 from support.waiting import eventually
 
+from colla.host import prerequisites
 from colla.node import sleep_inhibitor
 
 SIGNAL = "/org/freedesktop/login1: org.freedesktop.login1.Manager.PrepareForSleep ({},)\n"
 
 
+@pytest.mark.parametrize("network_manager", ["absent", "waits", "does_not_wait"])
 async def test_inhibitor_is_held_until_handover_and_retaken_on_wake(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network_manager: str
 ) -> None:
+    monkeypatch.setattr(prerequisites, "SYSTEM_ROOT", tmp_path)
+    if network_manager != "absent":
+        (tmp_path / "run/NetworkManager").mkdir(parents=True)
+    if network_manager == "waits":
+        installed = tmp_path / prerequisites.PRE_DOWN_PATH
+        installed.parent.mkdir(parents=True)
+        installed.write_text("\n".join(prerequisites.PRE_DOWN_LINES))
+        installed.chmod(0o755)
     lock = tmp_path / "lock"
     bus = tmp_path / "bus"
     told = []
@@ -41,5 +51,6 @@ async def test_inhibitor_is_held_until_handover_and_retaken_on_wake(
         signals.write(SIGNAL.format("false").encode())
         await eventually(lock.exists)
     await watching
-    assert told == [(True, True), (False, False)]
+    handover = [] if network_manager == "does_not_wait" else [(True, True)]
+    assert told == [*handover, (False, False)]
     assert not lock.exists()
