@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from lab import chaos, membership, paper, presence, scale, volumes
+from lab import chaos, homes, membership, paper, presence, scale, volumes
 
 HELP = (
     "Run simulated experiments: random faults, the paper's validation, large groups, lossy links and "
@@ -18,7 +18,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["--help", "-h"]},
 )
-for experiment in (chaos, volumes, paper, scale, presence, membership):
+for experiment in (chaos, volumes, homes, paper, scale, presence, membership):
     experiment.register_commands(app)
 
 if __name__ == "__main__":

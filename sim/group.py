@@ -159,6 +159,7 @@ class SimGroup:
         contribution: Contribution = DEFAULT_CONTRIBUTION,
         network_profile: NetworkProfile = BROADBAND,
         replay_command: str = "",
+        relays: tuple[str, ...] = (),
     ) -> None:
         """Create the group and start its founding host.
 
@@ -166,6 +167,7 @@ class SimGroup:
         """
         self.world = SimWorld(seed)
         self.network = SimNetwork(self.world)
+        self.network.relays = relays
         self.config = config
         self.replay_command = replay_command
         self.observers: list[HostObserver] = []
@@ -544,6 +546,18 @@ class SimGroup:
         Unlisted hosts still reach every host.
         """
         return self.network.add_rule(PartitionRule(*([host.name for host in side] for side in sides)))
+
+    def cut_line(self, *hosts: SimHost) -> NetworkRule:
+        """Cut `hosts` off from all other hosts and from the relays, and return the rule."""
+        others = [host.name for host in self.hosts if host not in hosts]
+        return self.network.add_rule(
+            PartitionRule([host.name for host in hosts], [*others, *self.network.relays])
+        )
+
+    def stop_relays(self, *relays: str) -> NetworkRule:
+        """Cut `relays`, or else all of them, off from every host, and return the rule."""
+        names = [host.name for host in self.hosts]
+        return self.network.add_rule(PartitionRule(names, relays or self.network.relays))
 
     def block_one_way(self, sources: Iterable[SimHost], targets: Iterable[SimHost]) -> NetworkRule:
         """Drop all packets from `sources` to `targets`, but not the reverse, and return the rule."""

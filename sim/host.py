@@ -31,6 +31,7 @@ from colla.core.contract.effects import (
     LocalEvent,
     Notify,
     Persist,
+    PingRelays,
     RequestRefusal,
     Respond,
     RunReleaseCommand,
@@ -56,6 +57,7 @@ from colla.core.contract.events import (
     ObjectForgotten,
     ObjectStored,
     PeerFound,
+    RelayAnswered,
     ReplicaExited,
     ReplicaStopped,
     RequestReceived,
@@ -101,6 +103,7 @@ CONTACT_RETRY_S = 10.0
 
 This and the two intervals above match the daemon's.
 """
+RELAY_DELAY_S = 0.03
 EXTERNAL_ADDRESSES_MAX = 4
 """The most public addresses, as observed by peers, that a host remembers. The oldest is dropped first."""
 
@@ -534,6 +537,7 @@ class SimHost:
             platform=self.settings.platform,
             object_scopes=self.objects.scopes,
         )
+        core.own.uses_relays = bool(self.network.relays)
         if core.own.disk_full:
             self.world.after(DISK_SPACE_CHECK_S, self._poll_disk_space, core)
         # Nodes with the same membership records share the resolved result, which saves CPU time.
@@ -597,6 +601,8 @@ class SimHost:
                 links.note_addresses(node, addresses)
             case KeepLinks(nodes=nodes):
                 links.close_idle(nodes)
+            case PingRelays(sent_s=sent_s):
+                self._ping_relays(process, sent_s)
             case Respond(id=request, result=result):
                 self._on_response(request, result)
             case Notify(notice=notice):
@@ -655,6 +661,15 @@ class SimHost:
             process.post(outcome)
 
         self.environment.stop(effect, partial(self.volumes.post_after_final_capture, report))
+
+    def _ping_relays(self, process: SimProcess, sent_s: float) -> None:
+        def answer(relay: str) -> None:
+            if self.network.reaches_relay(self, relay):
+                process.post(RelayAnswered(sent_s))
+
+        for relay in self.network.relays:
+            if self.network.reaches_relay(self, relay):
+                self.world.after(2 * (self.network_profile.delay_s + RELAY_DELAY_S), answer, relay)
 
     def _dial(self, process: SimProcess, request: int, node: NodeId, addresses: tuple[str, ...]) -> None:
         def done(up: bool) -> None:

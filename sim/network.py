@@ -338,6 +338,8 @@ class SimNetwork:
         self._site_count = 0
         self._links: dict[int, SimLink] = {}
         self._serial = 0
+        self.relays: tuple[str, ...] = ()
+        """The names of the group's relays. Rules can name them like hosts. They only answer pings."""
 
     # -- hosts ----------------------------------------------------------------------------------------------
 
@@ -430,6 +432,13 @@ class SimNetwork:
     def is_connected(self, first: NetworkEndpoint, other: NetworkEndpoint) -> bool:
         """Return whether packets can pass between the two hosts in both directions."""
         return self.is_open(first, other) and self.is_open(other, first)
+
+    def reaches_relay(self, host: NetworkEndpoint, relay: str) -> bool:
+        """Return whether packets can pass between a host and a relay in both directions."""
+        is_blocked = any(
+            rule.blocks(host.name, relay) or rule.blocks(relay, host.name) for rule in self._rules
+        )
+        return host.is_awake and not is_blocked
 
     def filter_packet(self, packet: SimPacket) -> PacketVerdict:
         """Return the combined verdict of all rules on a packet.

@@ -77,6 +77,12 @@ async def assert_advice_leads_to(cluster: WikiCluster, owner: RealNode, lost: li
     assert all(note in notes for note in lost)
 
 
+async def start_from_old_copy(cluster: WikiCluster, node: RealNode) -> None:
+    await node.up()
+    await cluster.wait_for_volume(node, lambda volume: volume.error_code == "may_have_run_elsewhere")
+    await node.run_colla("failover", "wiki", "--yes", prefix=())
+
+
 async def test_two_computers_that_were_used_apart(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
         desktop, laptop = await share_wiki(cluster, "ben")
@@ -124,7 +130,7 @@ async def test_a_node_that_returns_from_an_old_disk_image(tmp_path: Path) -> Non
         await desktop.stop()
         desktop.directory.rename(tmp_path / "broken")
         (tmp_path / "image").rename(desktop.directory)
-        await desktop.up()
+        await start_from_old_copy(cluster, desktop)
         await write_notes(cluster, desktop, 6)
         await laptop.up()
         await assert_advice_leads_to(cluster, desktop, lost)
@@ -144,7 +150,7 @@ async def test_two_computers_that_were_off_in_turn(tmp_path: Path) -> None:
         await desktop.stop()
         lost = await write_notes(cluster, laptop, 3)
         await laptop.stop()
-        await desktop.up()
+        await start_from_old_copy(cluster, desktop)
         await write_notes(cluster, desktop, 6)
         await laptop.up()
         await wait_for_warnings(desktop, 1)

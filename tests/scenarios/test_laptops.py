@@ -50,7 +50,7 @@ class Family:
 
     def close_lids(self, *laptops: SimHost) -> None:
         """Suspend `laptops` after the handover for which logind leaves time."""
-        requests = {laptop: laptop.submit(HandOverVolumes()) for laptop in laptops}
+        requests = {laptop: laptop.submit(HandOverVolumes(for_sleep=True)) for laptop in laptops}
         world = self.group.world
         until_s = world.now_s + CONFIG.volumes.hand_over_s
         while not all(laptop.asleep for laptop in laptops):
@@ -233,12 +233,36 @@ def test_laptop_whose_successor_sleeps_waits_for_it(how: str) -> None:
     family.assert_no_branch()
 
 
-def test_closing_the_last_lid_raises_no_alarm_about_unsent_writes() -> None:
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_closing_a_lid_does_not_stop_a_program_whose_last_writes_cannot_leave(is_cut_off: bool) -> None:
+    family = Family(1, 1)
+    group = family.group
+    desktop, laptop = group.hosts
+    group.crash(desktop)
+    assert family.find_writer() is laptop
+    family.clients.write_interval_s = None
+    if is_cut_off:
+        desktop.start()
+        group.run(10.0)
+        group.cut_line(laptop)
+    group.run(5.0)
+    (program,) = laptop.environment.get_replicas(family.service)
+    assert group.call(laptop, HandOverVolumes(for_sleep=True), within_s=0.5) is None
+    group.run(1.0)
+    assert not laptop.core.services.volumes.controllers[family.service].has_abandoned_writes
+    laptop.suspend()
+    assert laptop.environment.get_replicas(family.service) == [program]
+    group.run(60.0)
+    family.assert_one_history()
+    assert not {"unsent_writes", "volume_branched"} & {notice.kind for _, notice in laptop.notices}
+
+
+def test_shutting_down_the_last_laptop_raises_no_alarm_about_unsent_writes() -> None:
     family = Family(0, 2)
     first, second = family.laptops
     family.close_lids(second)
     family.group.run(30.0)
-    family.close_lids(first)
+    family.group.call(first, HandOverVolumes())
     controller = first.core.services.volumes.controllers[family.service]
     assert controller.voter.has_unsent_writes
     assert not controller.has_abandoned_writes

@@ -17,6 +17,7 @@ from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.members.requests import RemoveNode, SetMemberRole
 from colla.core.services.requests import RemoveService, ServiceWritten
+from colla.core.volumes.requests import StartFromLocalCopy
 from colla.model.contribution import AgentKind
 from colla.model.findings import Finding
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
@@ -90,6 +91,10 @@ class TwoComputers:
         self.group.run_until(lambda: len(clients.writes) == wanted, 20.0, "the writes are acknowledged")
         self.group.run(COUNTED_WITHIN_S)
 
+    def start_from_old_copy(self, host: SimHost) -> None:
+        self.group.run(10.0)
+        assert self.group.call(host, StartFromLocalCopy(self.service)) is None
+
     def reunite(self) -> None:
         self.group.heal()
         self.clients.settle()
@@ -112,6 +117,7 @@ class TwoComputers:
         self.write_notes(self.laptop, 8)
         self.laptop.power_off()
         self.desktop.start()
+        self.start_from_old_copy(self.desktop)
         self.write_notes(self.desktop, 12)
         self.group.run(ALERTS_WITHIN_S)
         self.laptop.start()
@@ -123,6 +129,7 @@ class TwoComputers:
         self.write_notes(primary, 8)
         self.laptop.power_off()
         restore()
+        self.start_from_old_copy(self.desktop)
         self.write_notes(self.desktop, 12)
         self.laptop.start()
         self.reunite()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from support.sim.volume_scenarios import SimulatedWiki
 
+from colla.core.volumes.requests import StartFromLocalCopy
 from colla.node.monitoring.guarantees import count_current_copies
 from sim.host import SimHost
 
@@ -134,7 +135,7 @@ def test_primary_that_needs_a_second_disk_says_that_it_is_being_checked() -> Non
     expect_wait_for_check(wiki, standby)
 
 
-def test_nobody_waits_for_a_check_whose_disk_has_stalled() -> None:
+def test_member_can_end_the_wait_for_a_check_whose_disk_has_stalled() -> None:
     wiki = SimulatedWiki("available", nodes=2)
     older = wiki.primary
     (newer,) = list_others(wiki, older)
@@ -143,4 +144,9 @@ def test_nobody_waits_for_a_check_whose_disk_has_stalled() -> None:
     assert not wiki.confirming_nodes(BACK_S)
     newer.volumes.stall(CHECK_S)
     wiki.group.run(CHECK_S / 3)
+    status = wiki.status(older)
+    assert not status.primary and newer.name in status.trouble
+    assert status.remedy and status.remedy.action == "start_from_copy"
+    wiki.group.call(older, StartFromLocalCopy(wiki.service))
+    wiki.group.run(BACK_S)
     assert wiki.status(older).primary == older.node

@@ -13,7 +13,7 @@ from support.sim.volume_scenarios import SimulatedWiki
 from colla.core.contract.effects import SaveBranch
 from colla.core.contract.roles import Role
 from colla.core.members.requests import SetMemberRole
-from colla.core.volumes.requests import ForceFailover, HandOverVolumes
+from colla.core.volumes.requests import ForceFailover, HandOverVolumes, StartFromLocalCopy
 from colla.model.volume import Consistency
 from lab.chaos import SeedCase
 from lab.volumes import FailoverCase, generate_volume_scenario, measure_failover_s, run_seed, run_seed_forked
@@ -168,12 +168,13 @@ def test_cold_start_waits_for_quorum(order: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("first", [pytest.param(0, marks=NIGHTLY), pytest.param(1, marks=NIGHTLY), 2])
-def test_cold_start_in_available_mode_proceeds_alone_after_a_minute(first: int) -> None:
+def test_cold_start_in_available_mode_waits_for_a_member(first: int) -> None:
     wiki = SimulatedWiki("available")
     volume_replicas = wiki.clients.rank_hosts()
     wiki.group.crash(*volume_replicas)
     volume_replicas[first].start()
-    assert not wiki.confirming_nodes(55.0)
+    assert not wiki.confirming_nodes(90.0)
+    wiki.group.call(volume_replicas[first], StartFromLocalCopy(wiki.service))
     wiki.expect_write_within(20.0)
     wiki.recover_without_loss()
 

@@ -91,8 +91,10 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "laptops": (
         "tests/cluster/test_laptops.py",
+        "tests/cluster/test_two_homes.py",
         "tests/cluster/test_set_aside_writes.py",
         "tests/scenarios/test_laptops.py",
+        "tests/scenarios/test_two_homes.py",
     ),
     "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
     "clients": (

@@ -439,8 +439,9 @@ async def fail_over(
 ) -> None:
     """Continue a service whose volume waits for offline nodes, or is damaged.
 
-    A laptop that wakes alone waits for the computers that may have run the service since. Any member can then
-    start it from the laptop's copy, without --force. If both sides write, the one with more writes wins.
+    A computer that was off, asleep or cut off waits for those that may have run the service since. Any member
+    can then start it from that computer's copy, without --force. If both sides write, the one with more
+    writes wins.
 
     Use --force only if the missing nodes are really down. If they are merely unreachable, they may still be
     running the service. Writes that only they have are missing afterwards. New writes are on one disk until a
@@ -496,7 +497,8 @@ async def _start_from_copy(
     if node_name:
         raise typer.BadParameter("omit it, and run the command on that node", param_hint="--node")
     if report.remedy and report.remedy.node:
-        raise CollaError("no_local_copy", f"This node has no copy of {name}.", str(report.remedy))
+        text = f"{name} waits on {report.primary}." if report.primary else f"This node has no copy of {name}."
+        raise CollaError("no_local_copy", text, str(report.remedy))
     at_s = next((item.written_at_s for item in report.replicas if item.newest), None)
     contents = f"the changes up to {format_time(at_s)}" if at_s else "no changes"
     offline = format_list([item.node for item in report.replicas if not item.online], "another computer")

@@ -37,6 +37,7 @@ from colla.core.contract.effects import (
     StoreLocalEntry,
 )
 from colla.core.contract.events import (
+    ConnectionsObserved,
     ContributionChanged,
     CoreEvent,
     CoreRequest,
@@ -524,6 +525,15 @@ class Core:
     def _on_site_chosen(self, site: str, now: Instant) -> list[InternalEvent]:
         self.own.chosen_site = site
         return [ContributionChanged()]
+
+    @handles(ConnectionsObserved)
+    def _on_connections_observed(
+        self, uses_relays: bool, laptops_on_lan: tuple[NodeId, ...], now: Instant
+    ) -> list[InternalEvent]:
+        is_news = uses_relays != self.own.uses_relays
+        self.own.uses_relays = uses_relays
+        self.own.laptops_on_lan = laptops_on_lan
+        return [ContributionChanged()] if is_news else []
 
     @handles(EnvironmentsChanged)
     def _on_environments_changed(

@@ -139,7 +139,7 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """The absolute paths at which the service's programs see the persistent directories."""
     consistency: Literal["consistent", "available"] | None = None
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
-    it. With `available`, the service keeps running on both sides of a partition. If unset, it is
+    it. With `available`, the service keeps running on a single node too. If unset, it is
     `consistent` from the time when three nodes that are online most of the time store it.
     """
     replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = 3
@@ -844,7 +844,7 @@ class Service(msgspec.Struct, frozen=True):
     def consistency(self) -> Literal["consistent", "available"]:
         """How the service's volume behaves in a network partition.
 
-        With `consistent`, writes need a quorum. With `available`, the service keeps running on both sides.
+        With `consistent`, writes need a quorum. With `available`, a single node may keep running.
         The result is `consistent` if no mode is set or there is no volume.
         """
         volume = self.specification.volume

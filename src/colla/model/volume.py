@@ -436,6 +436,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         stable_nodes: The nodes, online or not, that are usually on and store the volume or could.
         laptop_copies: The standbys that are often off, have space, and were current within the last week.
         remedy: What a person can do to end `blocker` without the offline nodes.
+        is_cut_off: Whether `blocker` is about a node that lost its own connection, so the others may be on.
     """
 
     service: ServiceId
@@ -454,6 +455,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     stable_nodes: tuple[NodeId, ...] = ()
     laptop_copies: tuple[NodeId, ...] = ()
     remedy: Fix | None = None
+    is_cut_off: bool = False
 
     @property
     def voters(self) -> tuple[NodeId, ...]:

@@ -101,12 +101,12 @@ from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy
 from colla.node.links.iroh_links import IrohLinks
 from colla.node.links.peer_rpc import RPC_STREAM_PREFIX, PeerRpc
 from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relay_policy import follow_public_relays
+from colla.node.links.relay_policy import find_public_relays, follow_public_relays
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
 from colla.node.monitoring.corruption import CorruptionMonitor
 from colla.node.monitoring.service import MonitoringService
-from colla.node.monitoring.sites import choose_site
+from colla.node.monitoring.sites import choose_site, observe_connections
 from colla.node.monitoring.space import DISK_FULL, SpaceMonitor
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.objects.guard import ObjectGuard
@@ -572,6 +572,7 @@ class NodeDaemon(DaemonBase):
             object_scopes={item.object: item.scopes for item in listed},
         )
         core.own.chosen_site = self.settings.current.site
+        core.own.uses_relays = bool(find_public_relays(core, self.settings.current).urls)
         if founding:
             core.outbox.persist(*founding)
         return core
@@ -645,6 +646,9 @@ class NodeDaemon(DaemonBase):
                 self.node_events.publish(LocalEvent("forward_not_reopened", warning))
             self.https.start()
             spawn(partial(follow_public_relays, self._get_core, self.settings, self.links.set_public_relays))
+            spawn(
+                partial(observe_connections, self._get_core, self.links, self._uses_relays, self.runner.post)
+            )
             spawn(self._resolve_configured_names)
             await self.monitoring.start()
             await self.api.start()
@@ -878,12 +882,17 @@ class NodeDaemon(DaemonBase):
         await departure.run(skip_drain=skip_drain, force=force, operation=operation)
         self.request_stop()
 
+    def _uses_relays(self) -> bool:
+        return bool(find_public_relays(self.core, self.settings.current).urls)
+
     def _has_votes(self) -> bool:
         return bool(self.core.services.volumes.controllers)
 
     async def _hand_over(self, leaving: bool) -> None:
         try:
-            await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
+            await self.core_client.submit(
+                HandOverVolumes(leaving, for_sleep=True), self.core.config.volumes.hand_over_s
+            )
         finally:
             if leaving:
                 await self._report_unsent_writes()

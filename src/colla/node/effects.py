@@ -20,6 +20,7 @@ from colla.core.contract.effects import (
     LaunchReplica,
     Notify,
     Persist,
+    PingRelays,
     Respond,
     RunReleaseCommand,
     SendToPeer,
@@ -42,6 +43,7 @@ from colla.core.contract.events import (
     ObjectKept,
     Persisted,
     PersistFailed,
+    RelayAnswered,
     ServicesSurveyed,
     StopFailed,
     SurveyFailed,
@@ -120,6 +122,8 @@ class NodeEffectPerformer:
                 self._links.add_addresses(node, addresses)
             case KeepLinks(nodes=nodes):
                 self._links.close_idle(nodes)
+            case PingRelays(sent_s=sent_s):
+                self._links.ping_relays(lambda: self._post(RelayAnswered(sent_s)))
             case VolumeEffect():
                 self._perform_volume_effect(effect)
             case RunReleaseCommand():

@@ -861,8 +861,17 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     resume_within_s: float = 180.0
     """For this many seconds after its program stopped, a draining node restarts it if no other node can."""
     newer_data_wait_s: float = 60.0
-    """With `available` consistency, how long, in seconds, freshly started volume replicas wait for one that
-    may have newer data.
+    """With `available` consistency, how long, in seconds, a primary that was suspended waits for its
+    standbys before it responds again.
+    """
+    cut_off_after_s: float = 6.0
+    """With `available` consistency, a node that reaches neither its peer nor a relay for this many seconds
+    waits for that peer.
+    """
+    relay_wait_s: float = 7.0
+    """For how many seconds a relay must answer before a node goes on without a silent peer.
+
+    If the peer reaches a relay too, the two find each other in that time.
     """
     voter_timeout_s: float = 10.0
     """A volume replica that is silent for this many seconds loses its vote."""

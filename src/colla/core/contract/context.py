@@ -82,6 +82,10 @@ class LocalNodeState:
         """The sites that the nodes had when this node last heard of them."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
+        self.uses_relays = False
+        """See `NodeAnnouncement`."""
+        self.laptops_on_lan: tuple[NodeId, ...] = ()
+        """The laptops of this node's site that were on its LAN when it last heard from them."""
         self.chosen_site = ""
         """The site that this node chose when it joined. A `site` label takes precedence."""
         self.configured = contribution

@@ -356,6 +356,12 @@ class KeepLinks(Effect, frozen=True):
     nodes: tuple[NodeId, ...]
 
 
+class PingRelays(Effect, frozen=True):
+    """Asks the runtime to ping the group's relays. If one answers, `RelayAnswered` repeats `sent_s`."""
+
+    sent_s: float
+
+
 class Respond(Effect, frozen=True):
     """Asks the runtime to answer the API request `id` with `result`.
 

@@ -404,6 +404,19 @@ class SiteChosen(CoreEvent, frozen=True):
     site: str
 
 
+class RelayAnswered(CoreEvent, frozen=True):
+    """A relay has answered the `PingRelays` of the boot clock time `sent_s`."""
+
+    sent_s: float
+
+
+class ConnectionsObserved(CoreEvent, frozen=True):
+    """What decides whether this node needs a relay to go on alone has changed; see `LocalNodeState`."""
+
+    uses_relays: bool
+    laptops_on_lan: tuple[NodeId, ...]
+
+
 class ObjectFetched(EffectOutcome, frozen=True):
     """The object (an immutable file or directory) that `FetchObject` asked for is verified and on disk."""
 

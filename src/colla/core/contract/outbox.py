@@ -1,7 +1,8 @@
 """The outbox that collects effects, the barrier that holds them behind disk writes, and a movable timer.
 
 Invariant: effects are performed in the order in which they were emitted. Everything after a `Persist` waits
-until that write is durable, except `unbarriered` messages and responses, output gate changes, and timers.
+until that write is durable, except `unbarriered` messages and responses, output gate changes, pings, and
+timers.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from colla.core.contract.effects import (
     LocalEvent,
     Notify,
     Persist,
+    PingRelays,
     Respond,
     SendToPeer,
     SetOutputGate,
@@ -166,9 +168,10 @@ class PersistBarrier:
         """Queue an action of the core if it must wait for earlier disk writes, and return True if so.
 
         If the result is False, the caller performs the action now. That is so if nothing is waiting, and
-        always for `SetOutputGate` and for messages and responses marked `unbarriered`. A disk write
-        (`Persist`) is always queued, to block what follows it; the caller still starts that write and reports
-        its end to `record_outcome`. While such a write `silences` the node, unbarriered messages are dropped.
+        always for `SetOutputGate`, `PingRelays`, and messages and responses marked `unbarriered`. A disk
+        write (`Persist`) is always queued, to block what follows it; the caller still starts that write and
+        reports its end to `record_outcome`. While such a write `silences` the node, unbarriered messages are
+        dropped.
         """
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
@@ -178,7 +181,7 @@ class PersistBarrier:
             return True
         elif (
             not self._waiting
-            or isinstance(effect, SetOutputGate)
+            or isinstance(effect, (SetOutputGate, PingRelays))
             or (isinstance(effect, (SendToPeer, Respond)) and effect.unbarriered)
         ):
             return False

@@ -178,6 +178,8 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         slow_flush_ms: About how long its disk has recently needed for a flush, or 0 if the disk is not slow.
         isolation: The isolation level of each of its `environments`, as (kind, level) pairs.
         unbounded: The `environments` that cannot limit a program's memory or number of processes.
+        uses_relays: Whether it uses public relays, and asks them before it serves an `available` volume
+            alone. A node of protocol 19 does not ask.
     """
 
     node: NodeId
@@ -200,6 +202,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     slow_flush_ms: int = 0
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
+    uses_relays: bool = False
 
 
 class PresencePhase(enum.StrEnum):

@@ -482,6 +482,7 @@ class Presence:
             slow_flush_ms=self._own.slow_flush_ms,
             isolation=tuple(pair for pair in self._own.isolation if pair[0] in self._own.environments),
             unbounded=tuple(kind for kind in self._own.unbounded if kind in self._own.environments),
+            uses_relays=self._own.uses_relays,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

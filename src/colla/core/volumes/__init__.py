@@ -8,6 +8,7 @@ See docs/explanation/primary-election.md.
 - `placement`: choosing the nodes that store and vote on a volume.
 - `narrowing`: moving a volume onto the nodes that stay allowed.
 - `voter`: the local volume replica, its promises, and replication from the primary.
+- `rivals`: the nodes that might serve an `available` volume alone, and the relays that decide which does.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.
 - `programs`: the interface through which a volume starts and stops its service's program.

@@ -48,6 +48,7 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
+    RelayAnswered,
     SnapshotsMeasured,
     SnapshotUsage,
     StoreAccess,
@@ -85,6 +86,7 @@ from colla.core.volumes.moves import MoveSequencer
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.programs import LocalPrograms
 from colla.core.volumes.requests import HandOverVolumes, StartFromLocalCopy, SuspendProgram
+from colla.core.volumes.rivals import RelayContact
 from colla.core.volumes.roles import (
     Candidate,
     Deposed,
@@ -103,7 +105,7 @@ from colla.core.volumes.roles import (
     is_suspended,
     is_writing,
 )
-from colla.core.volumes.status import eligible_online_nodes, list_announced_primaries
+from colla.core.volumes.status import eligible_online_nodes, is_draining, list_announced_primaries
 from colla.core.volumes.voter import ENTRY_PREFIX, ExclusionPhase, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -164,7 +166,7 @@ class VolumeController:
         self._config = context.config.volumes
         self._programs = subsystem.programs
         self.service = service
-        self.voter = VolumeVoter(context, service, stored, self.advance, now)
+        self.voter = VolumeVoter(context, service, stored, subsystem.relays, self.advance, now)
         self.role: VolumeRole = Standby()
         self.gate = GateState()
         self.timer = DeadlineTimer(context.outbox, partial(VolumeCheckDue, service))
@@ -188,6 +190,8 @@ class VolumeController:
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
         self.disk_stall: VolumeBlocker | None = None
         """Set while the disk of the volume replica has stalled."""
+        self._keeps_program = False
+        """Whether the program goes to sleep with the computer, because its last writes could not leave."""
         self._has_reported_unsent = False
         self._last_primary = stored.configuration.ballot.node if stored.configuration else None
 
@@ -199,6 +203,10 @@ class VolumeController:
     @property
     def _program(self) -> ProgramPhase:
         return self._programs.program_phase(self.service)
+
+    @property
+    def _is_leaving(self) -> bool:
+        return self._context.own.leaving and not self._keeps_program
 
     def hosted_service(self) -> Service | None:
         """Return the service if it has a volume that this node may store or vote on.
@@ -448,6 +456,7 @@ class VolumeController:
 
     def on_resumed(self) -> None:
         """Drop the votes from before a sleep, and do not count the sleep as a stalled takeover."""
+        self._keeps_program = False
         if isinstance(self.role, ElectionRole):
             self._change_role(RoleTrigger.NODE_RESUMED, Standby())
         elif isinstance(self.role, TakingOver):
@@ -475,7 +484,13 @@ class VolumeController:
             self._context.outbox.put(Respond(request_id, None))
         self.advance(now)
 
-    # Queries about a shutdown.
+    # Shutdown and sleep.
+
+    def begin_handover(self, now: Instant, *, for_sleep: bool) -> None:
+        """Decide whether this node's shutdown or sleep stops the program."""
+        state = self.primary_state
+        is_alone = state is not None and not state.has_receiving_standby(now)
+        self._keeps_program = for_sleep and is_alone and self._program is ProgramPhase.RUNNING
 
     def is_sending_last_writes(self, now: Instant) -> bool:
         """Return whether a program has stopped here, and its last writes are on their way to other nodes."""
@@ -487,7 +502,7 @@ class VolumeController:
     def has_abandoned_writes(self) -> bool:
         """Whether a program's last writes are only in the local data, and nothing waits for them."""
         voter = self.voter
-        if self.primary_state is not None and self._context.own.must_hurry:
+        if self.primary_state is not None and self._context.own.must_hurry and not self._keeps_program:
             # The last writes of a program that has not finished stopping are not even stored yet.
             is_unsent = voter.has_unsent_writes or self._program in LAUNCHED
         else:
@@ -519,7 +534,7 @@ class VolumeController:
         configuration = self.voter.state.configuration
         me = self._context.me
         if self.primary_state is not None:
-            return True
+            return not self._keeps_program
         if configuration is None or me not in configuration.voting or self.hosted_service() is None:
             return False
         if configuration.ballot.node == me:
@@ -606,12 +621,12 @@ class VolumeController:
             voter.store(replace(voter.state, trashed_ms=0), now)
         if isinstance(self.role, PrimaryRole) and self.role.state.ballot.epoch != service.origin.epoch:
             self._obey_forced_failover(service, self.role.state, now)
-        if isinstance(self.role, PrimaryRole) and self._has_laptop_slept(self.role.state):
+        if isinstance(self.role, PrimaryRole) and self._has_slept(self.role.state):
             self._step_down(self.role.state, RoleTrigger.REELECTION_NEEDED, JUST_RESUMED, now)
             voter.primary_reached_s = NEVER
         if self.disk_stall:
             self._avoid_stalled_disk(service, self.disk_stall, now)
-        if self._context.own.leaving or voter.recent_failure(now):
+        if self._is_leaving or voter.recent_failure(now):
             why = voter.recent_failure(now) or LEAVING
             self._programs.stop_program(self.service, why.describe(), now)
         self._track_stopping_program(service, now)
@@ -623,14 +638,17 @@ class VolumeController:
         # A primary that has just stepped down goes on as a standby.
         if isinstance(self.role, Standby | ElectionRole):
             self._follow_primary(service, now)
+            self._watch_rivals(now)
             self._run_election(service, now)
 
-    def _has_laptop_slept(self, state: PrimaryState) -> bool:
-        """Return whether this is a laptop that slept without a handover, so another may have taken over."""
+    def _has_slept(self, state: PrimaryState) -> bool:
+        """Return whether this primary has slept without a handover, so another node may have taken over."""
         configuration = state.configuration
-        if self._context.own.stable or configuration.consistent:
+        if configuration.consistent or state.began_s >= self._subsystem.awake_s:
             return False
-        return state.began_s < self._subsystem.awake_s and configuration.all_nodes != (self._context.me,)
+        if self._context.own.stable:
+            return bool(self.voter.rivals.contact_s)
+        return configuration.all_nodes != (self._context.me,)
 
     def _update_role(self, now: Instant) -> None:
         """Make the transitions that follow from the state of the election, the program or the clock."""
@@ -734,6 +752,19 @@ class VolumeController:
         elif voter.replicating:
             voter.fence()
 
+    def _watch_rivals(self, now: Instant) -> None:
+        """Find out whether this node or the primary is cut off, if the primary has fallen silent."""
+        voter = self.voter
+        configuration = voter.state.configuration
+        if configuration is None or configuration.consistent:
+            return
+        if not voter.is_up_to_date(self._subsystem.awake_s):
+            return
+        primary = voter.state.promised.node
+        if voter.has_primary_stepped_down and is_draining(self._context, primary):
+            voter.rivals.drop(primary)
+        self.timer.set(voter.rivals.advance(self._config.lease_s, now, is_primary=False), now)
+
     def _find_reason_to_campaign(self, service: Service, now: Instant) -> RoleTrigger | None:
         """Return why this node should begin or continue an election, or None if it should not."""
         voter = self.voter
@@ -772,7 +803,7 @@ class VolumeController:
         runs = self._program is ProgramPhase.RUNNING
         waits = self._program is ProgramPhase.WAITING
         is_preparing = waits and self._subsystem.moves.should_prepare_first(service.id, now)
-        election.advance(service, now, urgent=runs or waits, runs=runs, is_preparing=is_preparing)
+        election.advance(service, now, urgent=runs or waits, is_preparing=is_preparing)
         self._update_role(now)
         match self.role:
             case Elected() if election.is_primary:
@@ -862,7 +893,7 @@ class VolumeController:
         program = self._program
         has_program = program is not ProgramPhase.NONE
         unwilling = partial(self._subsystem.storage_refusal, service, self.voter.contents.size_bytes)
-        next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
+        next_renewal_s = state.advance(service, unwilling, self._is_leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
         self._update_gate(service, state, now)
         self._track_last_writes(state, now)
@@ -973,7 +1004,7 @@ class VolumeController:
             or not self._is_willing_to_hand_over(state.successor, now)
         ):
             state.successor = None
-        must_go = self._context.own.leaving or service.is_too_new
+        must_go = self._is_leaving or service.is_too_new
         if self._program is ProgramPhase.NONE and (state.successor or must_go):
             if not isinstance(role, HandingOver):
                 suspended_until_s = role.suspended_until_s if isinstance(role, Suspended) else NEVER
@@ -1156,6 +1187,7 @@ class VolumeSubsystem:
         self.controllers: dict[ServiceId, VolumeController] = {}
         self.snapshot_usages: tuple[SnapshotUsage, ...] = ()
         self.awake_s = NEVER
+        self.relays = RelayContact(context)
         self._handover_requests: list[int] = []
 
     def start(self, now: Instant) -> None:
@@ -1562,6 +1594,7 @@ class VolumeSubsystem:
             hint = "Run the command on a node that has one, or switch on the node that ran the service last."
             raise CollaError("no_local_copy", "This node has no copy of that service's data.", hint)
         controller.voter.consent_s = now.boot_s
+        controller.voter.rivals.waive()
         controller.voter.log.write("volume_consent", "a user has agreed to continue from this copy")
         self._context.outbox.put(Respond(request_id, None))
         controller.advance(now)
@@ -1579,6 +1612,8 @@ class VolumeSubsystem:
             self.awake_s = now.boot_s
         own.leaving = request.leaving
         own.must_hurry = request.leaving and not request.can_wait
+        for controller in self.controllers.values():
+            controller.begin_handover(now, for_sleep=request.for_sleep and request.leaving)
         self._handover_requests.append(request_id)
         self.finish_handover_if_done()
         return [ContributionChanged()]
@@ -1609,6 +1644,12 @@ class VolumeSubsystem:
             for controller in self.controllers.values():
                 controller.on_node_appeared(now)
         self.reconcile_all(now)
+
+    @handles(RelayAnswered)
+    def on_relay_answered(self, sent_s: float, now: Instant) -> None:
+        self.relays.on_answer(sent_s)
+        for controller in list(self.controllers.values()):
+            controller.advance(now)
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:

@@ -126,9 +126,7 @@ class PrimaryElection:
         self.next_s = now.boot_s
         self._last_broadcast_s = NEVER
 
-    def advance(
-        self, service: Service, now: Instant, *, urgent: bool, runs: bool, is_preparing: bool
-    ) -> None:
+    def advance(self, service: Service, now: Instant, *, urgent: bool, is_preparing: bool) -> None:
         """Send the vote requests that are due and evaluate the responses. This sets `result` once the
         election is won.
 
@@ -136,7 +134,6 @@ class PrimaryElection:
 
         Args:
             urgent: Whether the service's program on this node needs it to be the primary.
-            runs: Whether that program is still running from when this node was last primary.
             is_preparing: Whether a primary should not hand over yet, because the program could not start.
         """
         if urgent and not self._urgent:
@@ -149,7 +146,7 @@ class PrimaryElection:
         if self.result is not None:
             self.last_blocked_s = now.boot_s
         elif now.boot_s >= self._since_s and self._voter.surveyed:
-            self._evaluate(service, runs, now)
+            self._evaluate(service, now)
             self._log_progress(now)
         elif self._voter.is_checking(now):
             self._wait_for_own_check(service, now)
@@ -263,12 +260,12 @@ class PrimaryElection:
             granted.append(me)
         return {node: status for node, status in statuses.items() if node in granted}
 
-    def _evaluate(self, service: Service, runs: bool, now: Instant) -> None:
+    def _evaluate(self, service: Service, now: Instant) -> None:
         me = self._context.me
         statuses = self._collect_statuses(now)
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         supporters = self._select_supporters(statuses)
-        blocker = self._find_blocker(service, configuration, statuses, runs, now)
+        blocker = self._find_blocker(service, configuration, statuses, now)
         self.wait_reason = blocker or ELECTING
         if blocker and blocker.code == "no_quorum" and self._may_await_reports(statuses, now):
             self.wait_reason = ELECTING
@@ -342,7 +339,6 @@ class PrimaryElection:
         service: Service,
         configuration: VolumeConfiguration | None,
         statuses: dict[NodeId, VoterStatus],
-        runs: bool,
         now: Instant,
     ) -> VolumeBlocker | None:
         """Return why no node on this side of a partition could become primary now, or None if one could."""
@@ -370,8 +366,7 @@ class PrimaryElection:
                 context, service, statuses
             )
             return find_election_blocker(context, service, statuses) if unconfirmed else None
-        patient = not runs or now.boot_s - self._awake_s < self._config.start_bound_s
-        return find_election_blocker(context, service, statuses, wait_for_newer=patient)
+        return find_election_blocker(context, service, statuses)
 
     def _has_enough_votes(
         self,

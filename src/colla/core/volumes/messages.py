@@ -196,6 +196,10 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
             volume. It may then have missed a switch to `consistent` mode.
         is_checking: Whether it is checking its store, and cannot vote yet. `contents` is then empty, and
             `lineage` is what the unverified files claim, or `()` if that is unknown.
+        rivals: The nodes that might serve an `available` volume without it. If `is_current`, only those that
+            it cannot leave out yet.
+        is_cut_off: Whether it has lost a rival and the relays at the same time.
+        is_unreadable: Whether its store has failed before it was first read, so that it joins no election.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -207,6 +211,9 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
     is_current: bool = False
     was_excluded: bool = False
     is_checking: bool = False
+    rivals: Annotated[tuple[_Node, ...], Meta(max_length=LISTED_MAX)] = ()
+    is_cut_off: bool = False
+    is_unreadable: bool = False
 
 
 class Prepare(PeerMessage, frozen=True, tag="vol?"):
@@ -266,6 +273,10 @@ class LeaseRenew(PeerMessage, frozen=True, tag="vol*"):
 
     Set only together with a configuration.
     """
+    rivals: Annotated[tuple[_Node, ...], Meta(max_length=LISTED_MAX)] = ()
+    """The other standbys that might take over an `available` volume."""
+    is_behind: bool = False
+    """Whether the receiver must not take over without this primary, which may stop waiting for it."""
 
 
 class LeaseAck(PeerMessage, frozen=True, tag="vol="):

@@ -29,7 +29,7 @@ from colla.model.contribution import AgentKind, check_policy
 from colla.model.ids import MemberId, NodeId, digest
 from colla.model.service import Service
 from colla.model.text import format_number
-from colla.model.volume import Consistency, VolumeContents
+from colla.model.volume import Consistency
 
 CONSISTENT_VOTERS_MIN = 3
 """The fewest voters with which `consistent` writes continue after any one voter fails."""
@@ -128,25 +128,6 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
         can_track=can_track(context, service, node),
         is_owners=member == service.owner,
     )
-
-
-def may_continue_alone(
-    context: Context,
-    service: Service,
-    configuration: VolumeConfiguration,
-    node: NodeId,
-    contents: VolumeContents,
-) -> bool:
-    """Return whether an `available` volume may continue from `node`'s copy, whichever nodes are offline.
-
-    That is so for a stable node, unless it has left the volume to laptops and stores none of their writes.
-    """
-    if not context.is_stable(node):
-        return False
-    if any(map(context.is_stable, (configuration.ballot.node, *configuration.voting))):
-        return True
-    candidate = describe_candidate(context, service, node)
-    return candidate is not None and candidate.willing and contents.space != "full"
 
 
 def can_track(context: Context, service: Service, node: NodeId) -> bool:

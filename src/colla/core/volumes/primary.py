@@ -34,7 +34,8 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VoterSet,
 )
-from colla.core.volumes.status import explain_no_quorum, too_few_disks_message
+from colla.core.volumes.rivals import needs_relay
+from colla.core.volumes.status import explain_no_quorum, is_draining, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -81,6 +82,10 @@ class StandbyProgress(msgspec.Struct):
     progress_s: float = NEVER
     has_advanced: bool = False
     has_data: bool = False
+    is_behind: bool = False
+    """Whether it is told not to take over."""
+    trusted_s: float = NEVER
+    """When it was last sent a renewal that let it take over."""
     lacks_keys: bool = False
     """Whether it cannot decrypt the service's secrets."""
     space: SpaceState = "ample"
@@ -165,6 +170,10 @@ class PrimaryState:
         self.switch = mode_switch.ModeSwitch(context, voter.state.former_replicas)
         for node in configuration.all_nodes:
             self.add_peer(node, now)
+        # The election has ruled out that the offline nodes serve.
+        online = filter(self._is_online, configuration.data_nodes)
+        voter.rivals.reset([node for node in online if not is_draining(context, node)], now.boot_s)
+        voter.consent_s = NEVER
 
     @property
     def last_transaction(self) -> int:
@@ -320,14 +329,61 @@ class PrimaryState:
             may_plan = self._is_change_waiting_for_disk(now)
         if may_plan and (self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s):
             self._plan_reconfiguration(service, storage_refusal, leaving, busy, now)
+        interval_s = config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
+        self._update_rivals(1.5 * interval_s, now)
         if now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
             for node in filter(self._is_online, self.switch.awaited):
                 self.add_peer(node, now)
             self._send_renewals(now)
-            interval_s = config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
             self._next_renewal_s = self._context.outbox.align_to_tick(now.boot_s + interval_s, now)
         self._update_standbys(now)
         return self._next_renewal_s
+
+    def _update_rivals(self, late_s: float, now: Instant) -> None:
+        """Decide which standbys may take over. One stays a rival until it knows that it may not."""
+        voter = self._voter
+        rivals = voter.rivals
+        if self.configuration.consistent:
+            rivals.reset((), NEVER)
+        else:
+            for node, peer in self._peers.items():
+                self._update_rival(node, peer, now)
+            for node, contact_s in list(rivals.contact_s.items()):
+                is_silent = now.boot_s - contact_s >= self._config.voter_timeout_s
+                if is_silent and not needs_relay(self._context, node):
+                    rivals.drop(node)
+            rivals.advance(late_s, now, is_primary=True)
+            self._tell_standbys_that_are_behind(now)
+        if tuple(rivals.contact_s) != voter.state.rivals:
+            voter.store(voter.state, now)
+
+    def _update_rival(self, node: NodeId, peer: StandbyProgress, now: Instant) -> None:
+        rivals = self._voter.rivals
+        is_responsive = now.boot_s - peer.acked_s < self._config.lease_s
+        if is_responsive and self._may_succeed(node, now):
+            rivals.add(node, peer.acked_s)
+        elif is_responsive and (peer.leaving or (peer.is_behind and peer.acked_s > peer.trusted_s)):
+            rivals.drop(node)
+        elif node in rivals.contact_s:
+            rivals.add(node, peer.acked_s)
+
+    def _may_succeed(self, node: NodeId, now: Instant) -> bool:
+        # Responses wait for a rival that needs a relay, so it must keep up.
+        keeps_up = not needs_relay(self._context, node) or self.is_caught_up(node, now)
+        return keeps_up and node in self.configuration.data_nodes and not self._peers[node].leaving
+
+    def _tell_standbys_that_are_behind(self, now: Instant) -> None:
+        rivals = self._voter.rivals
+        guarded = rivals.list_guarded()
+        # The standbys that this node still reaches share its fate.
+        is_cut_off = bool(rivals.list_cut_off(now))
+        for node, peer in self._peers.items():
+            lacks_writes = node in guarded and peer.stored_transaction < self.confirmed
+            is_rival = node in rivals.contact_s and self._may_succeed(node, now)
+            is_behind = is_cut_off or lacks_writes or not is_rival
+            if is_behind != peer.is_behind:
+                peer.is_behind = is_behind
+                self.advance_now(now)
 
     def is_steady(self, now: Instant) -> bool:
         """Return whether no renewal is due, and neither the voters nor the primary are about to change."""
@@ -400,11 +456,15 @@ class PrimaryState:
             if node not in wanted and (knows or not online):
                 del self._peers[node]
             elif online:
-                message = renewal
+                rivals = tuple(other for other in self._voter.rivals.contact_s if other != node)
+                is_behind = peer.is_behind and not configuration.consistent
+                if not is_behind:
+                    peer.trusted_s = now.boot_s
+                message = replace(renewal, rivals=rivals, is_behind=is_behind)
                 if not knows:
                     leased = now.boot_s < self._lease_start_s() + self._config.lease_s
                     message = replace(
-                        renewal, configuration=configuration, ancestors=self._ancestors, leased=leased
+                        message, configuration=configuration, ancestors=self._ancestors, leased=leased
                     )
                 self._context.outbox.send(node, message, unbarriered=True)
 
@@ -886,6 +946,10 @@ class PrimaryState:
         copied = self.last_transaction if is_alone else min(self.confirmed, self._copied_transaction)
         return max(self._sent_before, copied)
 
+    def has_receiving_standby(self, now: Instant) -> bool:
+        """Return whether a standby would store at once what the program writes as it stops."""
+        return any(self.is_caught_up(node, now) and not self._peers[node].leaving for node in self._standbys)
+
     def is_sending(self, now: Instant) -> bool:
         """Return whether a successor could still miss writes that a standby is receiving without stalling."""
         peers = {node: self._peers[node] for node in self._standbys}
@@ -907,6 +971,7 @@ class PrimaryState:
         The call also advances `confirmed`, the last safely replicated transaction, and recomputes the lease
         expiry.
         """
+        rivals = self._voter.rivals
         kept = self.list_stored_transactions()
         awaited = [kept[node] for node in self._peers if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
@@ -915,16 +980,19 @@ class PrimaryState:
                 quorum.durable_transaction(self.configuration, kept),
                 self.last_transaction,
                 max(awaited, default=self.last_transaction),
+                *(kept.get(node, -1) for node in rivals.list_guarded()),
             )
             self.confirmed = max(self.confirmed, stored)
         is_new = now.boot_s < self.began_s + self._config.lease_s
         self._is_being_placed &= is_new and not self.settled
-        until_s = max(0.0, self._lease_start_s() + self._config.lease_s)
+        until_s = max(0.0, min(self._lease_start_s() + self._config.lease_s, rivals.compute_lease_end_s(now)))
         blocker = None
         self._awaited_standby = None
         if now.boot_s < until_s:
             self.leased_s = now.boot_s
-        if now.boot_s >= until_s and not is_new:
+        if isolation := rivals.find_blocker(now):
+            blocker = isolation
+        elif now.boot_s >= until_s and not is_new:
             since_s = now.boot_s - self._config.lease_s
             silent = [
                 node

@@ -73,6 +73,7 @@ def find_remedy(context: Context, name: str, status: VolumeStatus) -> Fix | None
     if status.blocker and status.blocker.code == "may_have_run_elsewhere":
         holders = _list_positions(status)
         holder = context.me if context.me in holders else next(iter(holders), context.me)
+        holder = status.primary or holder
         return Fix("start_from_copy", name, "" if holder == context.me else context.node_name(holder))
     if status.blocker and status.blocker.code == "volume_damaged":
         survivor = _choose_surviving_node(context, status)

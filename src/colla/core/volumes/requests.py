@@ -30,9 +30,9 @@ class ForceFailover(WriteRequest, frozen=True):
 class StartFromLocalCopy(CoreRequest, frozen=True):
     """A user's consent that an `available` volume continues from this node's copy, which may be outdated.
 
-    It ends the blocker `may_have_run_elsewhere`, and lasts until the node sleeps or restarts. Unlike a forced
-    failover, it gives this copy no precedence: if both sides write, the one with more writes wins. Response:
-    None. A node without the data refuses with `no_local_copy`.
+    It ends the blocker `may_have_run_elsewhere`, and lasts until there is a primary or the node sleeps.
+    Unlike a forced failover, it gives this copy no precedence: if both sides write, the one with more writes
+    wins. Response: None. A node without the data refuses with `no_local_copy`.
     """
 
     service: ServiceId
@@ -59,7 +59,10 @@ class HandOverVolumes(CoreRequest, frozen=True):
     The handover is meant to fit into `hand_over_s`. With `can_wait`, programs instead get their full grace
     period, and their last writes are sent for as long as that makes progress. The response then comes once
     this node is not a primary anymore, and a request without `can_wait` must follow for its votes.
+
+    With `for_sleep`, a program whose last writes no standby could receive is left running.
     """
 
     leaving: bool = True
     can_wait: bool = False
+    for_sleep: bool = False

@@ -18,8 +18,9 @@ gateways hold requests for a while and then show the service's state.
    lease, it opens the gate, launches the program and is `Serving`.
 4. If A is still running, its gate closed when its lease ran out. A steps down when it hears of B, or after
    `abandon_after_s` without a lease. It stops its program and becomes a `Standby`. In `available` mode, which
-   needs no quorum, A serves until it hears of B. It is then `Deposed` until its program has exited, so that
-   the last writes can be kept as a *branch*, a saved copy of data that the volume's history lacks.
+   needs no quorum, the relays decide instead (see `rivals`), and without them A serves until it hears of B.
+   It is then `Deposed` until its program has exited, so that the last writes can be kept as a *branch*, a
+   saved copy of data that the volume's history lacks.
 
 If B makes no progress in steps 2 and 3 for `stall_timeout_s`, it becomes a `Standby` so that another node
 can try.
@@ -154,7 +155,7 @@ class RoleTrigger(enum.Enum):
     HANDOVER_CANCELED = "the successor or the shutdown is gone, or a new program is placed here"
     HANDOVER_FINISHED = "the last writes are sent, or the wait for them has timed out"
     SUCCESSOR_UNREACHABLE = "no program for `abandon_after_s`, and no link to a node that could run it"
-    REELECTION_NEEDED = "a higher ballot lost, the mode changed, a laptop woke, or a failover here was forced"
+    REELECTION_NEEDED = "a higher ballot lost, the mode changed, the node woke, or a failover here was forced"
     SUPERSEDED = "another node became the primary, or a failover to it was forced"
     LEASE_LOST = "no quorum renewed the lease for `abandon_after_s`"
     STOP_OVERDUE = "the program did not stop in time"

@@ -30,6 +30,7 @@ from colla.core.volumes.messages import (
 from colla.core.volumes.mode_switch import format_node_names
 from colla.core.volumes.remedies import find_remedy
 from colla.core.volumes.requests import DescribeVolume
+from colla.core.volumes.rivals import explain_cut_off, explain_silence
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingKind
@@ -210,9 +211,16 @@ def _list_nodes_that_may_have_switched(
         return []
     if any(status.configuration is not None and not status.was_excluded for status in statuses.values()):
         return []
+    return _list_silent(context, service, configuration.data_nodes, statuses)
+
+
+def _list_silent(
+    context: Context, service: Service, nodes: Iterable[NodeId], statuses: Mapping[NodeId, VoterStatus]
+) -> list[NodeId]:
+    """Return those of `nodes` that have not responded, and are not excluded."""
     return [
         node
-        for node in configuration.data_nodes
+        for node in dict.fromkeys(nodes)
         if node not in statuses and quorum.is_eligible_voter(context, service.id, node)
     ]
 
@@ -225,23 +233,28 @@ def _wait_for_possible_successors(
 ) -> VolumeBlocker | None:
     """Return a blocker unless every node that could have continued from `configuration` has responded.
 
-    A voter that goes to sleep loses its vote, so the laptop that was awake last waits for nobody.
+    A voter that goes to sleep loses its vote, so the node that was awake last waits for nobody.
 
     Source: Skeen, "Determining the Last Process to Fail" (1985).
     """
     promised = (status.promised for status in statuses.values())
     candidates = (ballot.node for ballot in promised if ballot > configuration.ballot)
-    silent = [
-        node
-        for node in dict.fromkeys((configuration.ballot.node, *configuration.voting, *candidates))
-        if node not in statuses and quorum.is_eligible_voter(context, service.id, node)
-    ]
+    primary = configuration.ballot.node
+    rivals = statuses[primary].rivals if primary in statuses else ()
+    awaited = dict.fromkeys((primary, *configuration.voting, *rivals, *candidates))
+    silent = _list_silent(context, service, awaited, statuses)
     if not silent:
-        return None
+        unreadable = [node for node in awaited if node in statuses and statuses[node].is_unreadable]
+        text = (
+            f"its latest data may be on a disk that does not work ({format_node_names(context, unreadable)})"
+        )
+        return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX]) if unreadable else None
     names = format_node_names(context, silent)
     online = eligible_online_nodes(context, service.id)
     if all(node in online and context.can_reach(node) and not context.disk_full(node) for node in silent):
         return VolumeBlocker("newer_data_offline", f"waiting for {names}, which may have newer data")
+    if cut_off := [node for node, status in statuses.items() if status.is_cut_off]:
+        return explain_cut_off(context, cut_off[0], silent)
     text = f"its latest data may be on a computer that is off or out of reach ({names})"
     return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX])
 
@@ -275,7 +288,7 @@ def explain_checks(context: Context, nodes: Iterable[NodeId]) -> VolumeBlocker:
 
 
 def find_election_blocker(
-    context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
+    context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus]
 ) -> VolumeBlocker | None:
     """Return why the online nodes cannot elect a primary for a volume, or None if they can.
 
@@ -283,8 +296,6 @@ def find_election_blocker(
 
     Args:
         statuses: What each responding node has reported about its copy.
-        wait_for_newer: In `available` mode, whether a stable node waits for offline nodes that may have newer
-            data. Laptops always do.
     """
     if awaited := list_awaited_checks(context, service, statuses):
         return explain_checks(context, awaited)
@@ -312,19 +323,12 @@ def find_election_blocker(
             return explain_no_quorum(context, service, missing)
         if unheard := _list_nodes_that_may_have_switched(context, service, configuration, statuses):
             return explain_no_quorum(context, service, unheard)
-        if any(statuses[node].is_current for node in holders):
+        current = [statuses[node] for node in holders if statuses[node].is_current]
+        awaited_rivals = [_list_silent(context, service, status.rivals, statuses) for status in current]
+        if not holders or not all(awaited_rivals):
             return None
-        if holders and not any(
-            placement.may_continue_alone(context, service, configuration, node, statuses[node].contents)
-            for node in holders
-        ):
-            return _wait_for_possible_successors(context, service, configuration, statuses)
-        if missing and wait_for_newer:
-            wait_s = context.config.volumes.newer_data_wait_s
-            names = format_node_names(context, missing)
-            text = f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
-            return VolumeBlocker("newer_data_offline", text)
-        return None
+        blocker = _wait_for_possible_successors(context, service, configuration, statuses)
+        return explain_silence(context, awaited_rivals[0]) if blocker and current else blocker
     return _find_quorum_blocker(context, service, configuration, statuses, missing)
 
 
@@ -479,7 +483,7 @@ class VolumeStatusCollector:
             return False
         statuses = {node: answer.status for node, answer in answers.items()}
         if blocker := find_election_blocker(self._context, service, statuses):
-            return blocker.code != "checking"
+            return blocker.code not in ("checking", "newer_data_offline")
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if configuration is None:
             return False
@@ -652,6 +656,7 @@ class VolumeStatusCollector:
             min_replicas=min_replicas,
             single_disk_warning=single_disk,
             catch_up=primary_response.catch_up if problem else None,
+            is_cut_off=_is_cut_off(problem, primary, statuses),
         )
         remedy = find_remedy(self._context, _format_service_name(self._context, service), status)
         return msgspec.structs.replace(status, remedy=remedy)
@@ -805,6 +810,15 @@ def _describe_replicas(
             )
         )
     return tuple(found)
+
+
+def _is_cut_off(
+    blocker: VolumeBlocker | None, primary: NodeId, statuses: Mapping[NodeId, VoterStatus]
+) -> bool:
+    if blocker is None or blocker.code != "may_have_run_elsewhere":
+        return False
+    # A primary has this blocker for no other reason.
+    return bool(primary) or any(status.is_cut_off for status in statuses.values())
 
 
 def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]) -> int:

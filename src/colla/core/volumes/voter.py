@@ -24,7 +24,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import EffectOutcome, VolumeOperationFailed, VolumeOperationSucceeded
 from colla.core.contract.time import NEVER, Instant
-from colla.core.volumes import branches, invariants, placement, quorum
+from colla.core.volumes import branches, invariants, quorum
 from colla.core.volumes.event_log import VolumeEventLog
 from colla.core.volumes.messages import (
     BALLOT_RANGES_MAX,
@@ -38,6 +38,7 @@ from colla.core.volumes.messages import (
     VoterStatus,
     VoterWatermark,
 )
+from colla.core.volumes.rivals import RelayContact, VolumeRivals
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import (
     COUNT_MAX,
@@ -80,6 +81,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
             primary. It is `compared` once a primary or a local branch has all the local writes.
         laptop_copies: For other nodes that are often off, the Unix time in seconds at which this node last
             saw that their copy was current.
+        rivals: The nodes that might serve an `available` volume without this one; see `rivals`.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -92,6 +94,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     sent_transaction: int | None = None
     exclusion: ExclusionPhase = ""
     laptop_copies: dict[NodeId, int] = {}
+    rivals: tuple[NodeId, ...] = ()
 
 
 class VolumeVoter:
@@ -107,6 +110,7 @@ class VolumeVoter:
         context: Context,
         service: ServiceId,
         state: StoredVoterState,
+        relays: RelayContact,
         on_changed: Callable[[Instant], None],
         now: Instant,
     ) -> None:
@@ -148,7 +152,8 @@ class VolumeVoter:
         because it may have waited in a buffer during a sleep.
         """
         self.consent_s = NEVER
-        """When a user last agreed to continue from this copy; see `StartFromLocalCopy`."""
+        """When a user agreed to continue from this copy, until there is a primary again."""
+        self.rivals = VolumeRivals(context, service, relays, state.rivals)
         self.fence()
 
     # Storage.
@@ -279,7 +284,7 @@ class VolumeVoter:
             state = replace(state, former_replicas=former)
         elif state.configuration is not None and state.configuration.switch == "acknowledged":
             state = replace(state, former_replicas=())
-        self.state = state
+        self.state = state = replace(state, rivals=tuple(self.rivals.contact_s))
         if state.configuration is not None and state.configuration != self._stored.configuration:
             self.log.write_configuration(state.configuration, now)
         if state != self._stored:
@@ -421,6 +426,8 @@ class VolumeVoter:
         if bound_to is None and now.boot_s - self._last_prepared_s < grace_s:
             bound_to = self._last_prepared.node
         claimed = self._claimed_position if self.is_checking(now) else None
+        is_cut_off = bool(self.rivals.list_cut_off(now))
+        is_current = self.consent_s >= awake_s or (self.is_up_to_date(awake_s) and not is_cut_off)
         return VoterStatus(
             state.promised,
             state.configuration,
@@ -428,31 +435,23 @@ class VolumeVoter:
             self.lineage if claimed is None else self._lineage_up_to(claimed),
             state.watermarks,
             bound_to,
-            self._is_current(awake_s, now),
+            is_current,
             bool(state.exclusion),
             claimed is not None,
+            tuple(self.rivals.list_guarded() if is_current else self.rivals.contact_s),
+            is_cut_off,
+            not self.surveyed and self.recent_failure(now) is not None,
         )
 
-    def _is_current(self, awake_s: float, now: Instant) -> bool:
-        if self.consent_s >= awake_s:
-            return True
-        if self._may_continue_alone():
-            return self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
+    def is_up_to_date(self, awake_s: float) -> bool:
+        """Return whether this node has followed the last primary since `awake_s`, and has kept up with it."""
         return self.primary_reached_s >= awake_s and self._may_succeed_primary()
 
-    def _may_continue_alone(self) -> bool:
-        context = self._context
-        service = context.catalog.service(self.service)
-        configuration = self.state.configuration
-        if service is None or configuration is None:
-            return context.own.stable
-        return placement.may_continue_alone(context, service, configuration, context.me, self.contents)
-
     def _may_succeed_primary(self) -> bool:
-        """Return whether this laptop can continue from the last primary that it knows, without a branch."""
+        """Return whether this node can continue from the last primary that it knows, without a branch."""
         context = self._context
         configuration = self.state.configuration
-        if configuration is None or context.me not in configuration.data_nodes:
+        if configuration is None or context.me not in configuration.data_nodes or self.rivals.is_behind:
             return False
         lineage = self._lineage_of(configuration.ballot)
         if not lineage or self.contents.position < VolumePosition(configuration.ballot, lineage[-1].answered):
@@ -500,6 +499,7 @@ class VolumeVoter:
         ):
             self._last_prepared = ballot
             self._last_prepared_s = now.boot_s
+            self.rivals.add(ballot.node, now.boot_s)
             self._promise(ballot, now)
 
     def _promise(self, ballot: VolumeBallot, now: Instant) -> None:
@@ -581,6 +581,9 @@ class VolumeVoter:
             self.primary_seen_s = now.boot_s
             echoed_s = now.boot_s - self._context.presence.echo_age_s(ballot.node, now.boot_s)
             self.primary_reached_s = max(self.primary_reached_s, echoed_s)
+            self.consent_s = NEVER
+            contact_s = min(now.boot_s, self.primary_reached_s + self._config.lease_s)
+            self.rivals.reset((ballot.node, *renewal.rivals), contact_s, is_behind=renewal.is_behind)
         if ballot != self._stepped_down:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 

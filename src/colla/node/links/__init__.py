@@ -13,7 +13,7 @@ layer does not detect a silently dead link in time. Heartbeats in the layer abov
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 import msgspec
@@ -289,6 +289,10 @@ class Links(Protocol):
 
         The result is None if the peer is not connected.
         """
+        ...
+
+    def ping_relays(self, on_answer: Callable[[], None]) -> None:
+        """Ping the relays, and call `on_answer` if one answers."""
         ...
 
     def counters(self) -> LinkCounters:

@@ -819,6 +819,10 @@ class IrohLinks:
             for peer_state in self._peers.values():
                 peer_state.address_added.set()
 
+    def ping_relays(self, on_answer: Callable[[], None]) -> None:
+        """Ping the relays, and call `on_answer` if one answers."""
+        self._relays.ping(on_answer)
+
     @property
     def has_relays(self) -> bool:
         """Whether a dial also looks for the peer at relays."""

@@ -210,6 +210,8 @@ class RelayClient:
         self._changed_s = self._clock()
         """When the public relays were last changed, or the first of them connected, or the last was lost."""
         self._was_registered = False
+        self._first_to_answer = ""
+        """The relay that has answered the last `ping`, or ""."""
         self._is_dirty = asyncio.Event()
         self._tasks = BackgroundTasks()
         self._tasks.spawn_restarting(self._maintain)
@@ -250,6 +252,18 @@ class RelayClient:
             self._update_registrations()
         for url, registration in self._registrations.items():
             registration.connection.token = tokens[url]
+
+    def ping(self, on_answer: Callable[[], None]) -> None:
+        """Call `on_answer` if a relay answers a ping. Only one is asked for as long as it answers."""
+
+        def on_pong(url: str) -> None:
+            self._first_to_answer = self._first_to_answer or url
+            on_answer()
+
+        urls = [self._first_to_answer] if self._is_connected(self._first_to_answer) else self.public
+        self._first_to_answer = ""
+        for url in filter(self._is_connected, urls):
+            self._registrations[url].connection.ping(partial(on_pong, url))
 
     def list_failures(self) -> tuple[RelayProblem, ...]:
         """Return why the last attempt failed, for each relay that is not connected."""

@@ -21,6 +21,7 @@ import logging
 import os
 import random
 import re
+from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
 from math import inf
@@ -84,6 +85,8 @@ STABLE_S = 10.0
 QUIET_S = 20.0
 """The relay is pinged after this long without a message. iroh's relays ping after 16 to 20 s of silence."""
 PONG_TIMEOUT_S = 5.0
+AWAITED_PONGS_MAX = 8
+"""The answer to an older `ping` than these is ignored."""
 CLOSE_TIMEOUT_S = 0.1
 QUEUE_BYTES_MAX = 256 * 1024
 
@@ -136,6 +139,7 @@ class RelayConnection:
         self._window = RelayWindow()
         self._heard_s = 0.0
         self._is_pinged = False
+        self._awaited_pongs = deque[tuple[bytes, Callable[[], None]]](maxlen=AWAITED_PONGS_MAX)
         self._deadline: asyncio.Timeout | None = None
 
     def send(self, peer: NodeId, payload: bytes, is_batch: bool) -> bool:
@@ -154,6 +158,13 @@ class RelayConnection:
         if (ping := self._window.on_written(peer, len(payload), self._clock())) is not None:
             self._queue.put(bytes((PING,)) + ping)
         return True
+
+    def ping(self, on_pong: Callable[[], None]) -> None:
+        """Ping the relay if it is connected, and call `on_pong` if it answers."""
+        if self.is_connected:
+            payload = os.urandom(PING_BYTES)
+            self._awaited_pongs.append((payload, on_pong))
+            self._queue.put(bytes((PING,)) + payload)
 
     def ping_if_quiet(self, quiet_s: float = QUIET_S) -> None:
         """Ping the relay if it has been quiet for so long, and reconnect unless it answers soon.
@@ -271,6 +282,9 @@ class RelayConnection:
             self._on_packet(source, message[1 + KEY_BYTES :], kind == RELAYED_BATCH)
         elif kind == PONG and len(message) == 1 + PING_BYTES:
             self._window.on_pong(message[1:], self._heard_s)
+            for payload, on_pong in self._awaited_pongs:
+                if payload == message[1:]:
+                    on_pong()
         elif kind == PING and len(message) == 1 + PING_BYTES:
             self._queue.put(bytes((PONG,)) + message[1:])
         elif (warning := _decode_warning(message)) is not None:

@@ -90,9 +90,9 @@ def find_cause(
     if state is not None and state.phase == "down":
         remedy = volume.remedy if volume else None
         # While the group is getting the service back by itself, nobody needs to look after the offline nodes.
-        # The message about a damaged volume names them itself, after the disk.
+        # The message about a damaged volume names them itself, and so does that about a cut-off node.
         is_damaged = bool(volume and volume.blocker and volume.blocker.code == "volume_damaged")
-        is_explained = state.is_progressing or is_damaged
+        is_explained = state.is_progressing or is_damaged or bool(volume and volume.is_cut_off)
         if not is_explained and (offline := list_missed_nodes(context, observed, service, "")):
             return bind(_blame_offline(kinds.NODES_OFFLINE, offline, explain), "problem", remedy)
         hint = "" if state.advice == str(remedy) else state.advice

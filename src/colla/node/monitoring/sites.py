@@ -1,5 +1,7 @@
 """Chooses this node's site when it joins, and finds nodes on its LAN that have another one.
 
+It also tells the core which laptops are at home, for the rule in `core/volumes/rivals.py`.
+
 A node is on the LAN if the authenticated link to it uses an address there. That also works without multicast,
 and two homes that use the same private addresses are not mistaken for one.
 
@@ -13,16 +15,19 @@ import shlex
 from collections.abc import Callable
 from typing import Final
 
-from colla.core.contract.events import CoreEvent, PeerFound
+from colla.core.contract.events import ConnectionsObserved, CoreEvent, PeerFound
 from colla.core.node import Core
 from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, short_id
 from colla.node.links import Links
 from colla.node.links.addresses import is_on_lan
+from colla.node.runner import now
+from colla.ticks import sleep_until_tick
 
 POLL_S = 0.25
 """The pause between two polls for a neighbor."""
+OBSERVE_INTERVAL_S = 2.0
 SEARCH_POLLS = 16
 """A node looks for a neighbor for this many polls, because links need a moment to find their direct path."""
 DIALED_MAX: Final = 64
@@ -37,6 +42,37 @@ def list_lan_neighbors(core: Core, links: Links) -> list[NodeId]:
         if (entry := core.presence.entry(node)) is not None and entry.announcement.stable
         if (path := links.path(node)) is not None and is_on_lan(path.address)
     ]
+
+
+def list_laptops_on_lan(core: Core, links: Links) -> tuple[NodeId, ...]:
+    """Return the laptops of this node's site that are on its LAN, or were when they fell silent."""
+    context = core.context
+    site = core.own.announced.site
+
+    def is_at_home(node: NodeId) -> bool:
+        if not context.has_liveness_proof(node, now()):
+            return node in core.own.laptops_on_lan
+        return (path := links.path(node)) is not None and is_on_lan(path.address)
+
+    others = (node.id for node in core.membership.nodes() if node.id != context.me)
+    laptops = (node for node in others if context.site_of(node) == site and not context.is_stable(node))
+    return tuple(filter(is_at_home, laptops))
+
+
+async def observe_connections(
+    get_core: Callable[[], Core],
+    links: Links,
+    uses_relays: Callable[[], bool],
+    post: Callable[[CoreEvent], None],
+) -> None:
+    """Keep telling the core what decides whether it needs a relay to serve a volume alone."""
+    while True:
+        core = get_core()
+        is_needed = uses_relays() and core.own.stable and bool(core.services.volumes.controllers)
+        observed = ConnectionsObserved(uses_relays(), list_laptops_on_lan(core, links) if is_needed else ())
+        if observed != ConnectionsObserved(core.own.uses_relays, core.own.laptops_on_lan):
+            post(observed)
+        await sleep_until_tick(OBSERVE_INTERVAL_S)
 
 
 async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable[[CoreEvent], None]) -> str:
