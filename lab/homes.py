@@ -30,8 +30,7 @@ from sim.volume_clients import VolumeClients
 
 HomeFault = Literal["line", "power", "crash", "shutdown", "sleep", "relays"]
 FAULTS: tuple[HomeFault, ...] = (*get_args(HomeFault), "line", "line", "power")
-FAULTS_PER_DAY = 2
-DAYS_PER_SEED = 10
+DAYS_PER_SEED = 20
 DURATIONS_S = ((0.5, 6.0), (6.0, 15.0), (15.0, 45.0), (15.0, 45.0), (45.0, 120.0))
 """A fault ends within a lease, during the failover, before or after the links time out."""
 CONTINUES_WITHIN_S = 25.0
@@ -140,7 +139,7 @@ def live_days(case: HomesCase) -> HomesResult:
     rng = group.world.random("days")
     pauses_s: list[tuple[HomeFault, float]] = []
     try:
-        for _ in range(case.days * FAULTS_PER_DAY):
+        for _ in range(case.days):
             group.run(rng.uniform(5.0, 15.0))
             fault = rng.choice(FAULTS)
             lasts_s = rng.uniform(*rng.choice(DURATIONS_S))
@@ -158,7 +157,7 @@ async def homes(
 ) -> None:
     """Simulate two homes with one computer each, whose lines, computers and relays fail one at a time.
 
-    Each day has two faults, and its quiet time is left out. No acknowledged write may be set aside, and the
+    Each day has one fault, and its quiet time is left out. No acknowledged write may be set aside, and the
     app must continue by itself within 25 seconds.
     """
     starts = enumerate(range(0, days, DAYS_PER_SEED), options.seed)
@@ -174,7 +173,7 @@ async def homes(
         if (took_s := sorted(pause_s for kind, pause_s in pauses_s if kind == fault))
     )
     writes = sum(result.writes for _, result in outcome.results)
-    title = f"{len(pauses_s) // FAULTS_PER_DAY:,} days, {writes:,} acknowledged writes"
+    title = f"{len(pauses_s):,} days, {writes:,} acknowledged writes"
     columns = ("fault", "count", "pause s, p50", "p99", "max")
     print_tables(context, {"homes": ResultTable(title, columns, rows)})
     failures = [(case.seed, result.failure) for case, result in outcome.results if result.failure]

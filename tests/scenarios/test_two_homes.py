@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.events import ConnectionsObserved
+from colla.core.services.fault_tolerance import forecast_failure
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes, StartFromLocalCopy
 from colla.model.contribution import Contribution
 from colla.model.volume import VolumeStatus
+from colla.node.links import PathInfo
+from colla.node.monitoring.sites import list_laptops_on_lan
 from lab.homes import RELAYS, TWO_HOMES, HomeFault, Homes, HomesCase, live_days
+from sim.consistency import watch_active_services
+from sim.fault_tolerance import observe_group
 from sim.host import SimHost
 
 AT_ANAS, AT_BENS = TWO_HOMES
@@ -222,6 +230,35 @@ def test_failed_relays_stop_nothing_while_the_homes_reach_each_other() -> None:
     assert homes.list_writers(3.0) == [homes.group[0]]
 
 
+@pytest.mark.parametrize(("has_relay", "expected"), [(True, ("survives", "")), (False, ("unknown", "relay"))])
+def test_forecast_promises_a_failover_only_while_a_relay_answers(
+    has_relay: bool, expected: tuple[str, str]
+) -> None:
+    group = Homes(1).group
+    watch_active_services(group, renew=True)
+    group.run(5.0)
+    observed = observe_group(group, group[0])
+    reports = {node: replace(report, has_public_relay=has_relay) for node, report in observed.reports.items()}
+    for host in group.hosts:
+        (forecast,) = forecast_failure(group[0].core.context, replace(observed, reports=reports), host.node)
+        assert (forecast.outcome, forecast.blocked_by) == expected
+
+
+def test_laptop_counts_as_at_home_by_its_last_working_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Homes(1, (AT_ANAS, LAPTOP_OF_ANA)).group
+    desktop, laptop = group.hosts
+    monkeypatch.setattr("colla.node.monitoring.sites.now", desktop.clock.now)
+    on_lan: Any = SimpleNamespace(path=lambda _: PathInfo(True, "127.0.0.1:4000", 1))
+    relayed: Any = SimpleNamespace(path=lambda _: PathInfo(False, "relay:https://relay.example/", 50))
+    assert list_laptops_on_lan(desktop.core, on_lan) == (laptop.node,)
+    desktop.post(ConnectionsObserved(True, (laptop.node,)))
+    group.run(1.0)
+    assert list_laptops_on_lan(desktop.core, relayed) == ()
+    laptop.suspend()
+    group.run(5.0)
+    assert list_laptops_on_lan(desktop.core, relayed) == (laptop.node,)
+
+
 def test_both_wait_if_the_relays_fail_together_with_a_line() -> None:
     homes = Homes(1)
     group = homes.group
@@ -312,6 +349,6 @@ def test_overlapping_failures_may_wait_but_lose_nothing(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(1, 10))])
 def test_days_of_single_failures(seed: int) -> None:
-    result = live_days(HomesCase(seed, 5))
+    result = live_days(HomesCase(seed, 10))
     assert result.failure == ""
     assert len(result.pauses_s) == 10

@@ -221,8 +221,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
         blocked_by: What would be missing: `capacity`, `platform`, `files`, `secrets`, `master` (a node to
             schedule it), `data` (a copy of the volume), `quorum`, `disks` (a second disk for writes), `links`
             or `gateway`. It is `unverified` if no node has confirmed that it could take over, and empty if
-            nothing is missing. It can also be `runtime`, `unprepared` (no standby is ready yet), `space`
-            (for the volume), or what a service that this one uses would lack, which includes `not_running`.
+            nothing is missing. It can also be `runtime`, `relay`, `unprepared` (no standby is ready yet),
+            `space` (for the volume), or what a service that this one uses would lack, which includes
+            `not_running`.
         capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
             services that would move.
     """

@@ -26,6 +26,7 @@ from colla.core.services.secrets import list_needed_secrets
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
 from colla.core.volumes.placement import describe_candidate
+from colla.core.volumes.rivals import needs_relay
 from colla.model.contribution import LAN_ADDRESS, AgentKind, Contribution, PolicyRefusal
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -58,6 +59,7 @@ Blocker = Literal[
     "files",
     "secrets",
     "links",
+    "relay",
     "gateway",
     "dns",
     "unverified",
@@ -460,7 +462,7 @@ class _SurvivingGroup:
     def doubt(self, blocker: Blocker) -> Blocker:
         """Return how to explain to users that `blocker` could not be ruled out."""
         silent = any(node not in self._observed.reports for node in self._nodes)
-        if blocker in ("platform", "links") and not silent:
+        if blocker in ("platform", "links", "relay") and not silent:
             return blocker
         return blocker if blocker in ("dns", "unprepared", "space") else "unverified"
 
@@ -581,6 +583,8 @@ class _SurvivingGroup:
             return "data"
         if self._strict and not volume.voter_sets and not self._continues_unasked(volume, replicas):
             return "data"
+        if self._strict and not volume.voter_sets and self._lacks_relay(volume, host):
+            return "relay"
         votes = [volume_replica.node for volume_replica in replicas]
         voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
         if not all(quorum.has_quorum(voter_set, votes) for voter_set in voter_sets):
@@ -596,15 +600,21 @@ class _SurvivingGroup:
     def _continues_unasked(self, volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus]) -> bool:
         """Return whether an `available` volume would continue on `replicas` without a user's consent.
 
-        A laptop takes over only if it is up to date, and votes or follows a stable voter (`VolumeVoter`).
+        A standby takes over only if it is up to date, and votes or follows a stable voter (`VolumeVoter`).
         """
         is_stable = self._context.is_stable
         holders = [replica for replica in replicas if replica.role in ("voter", "non_voter")]
-        if any(replica.node == volume.primary or is_stable(replica.node) for replica in holders):
+        if any(replica.node == volume.primary for replica in holders):
             return True
         has_stable_voter = any(other.role == "voter" and is_stable(other.node) for other in volume.replicas)
         current = [replica for replica in holders if is_current_replica(volume, replica)]
         return any(has_stable_voter or replica.role == "voter" for replica in current)
+
+    def _lacks_relay(self, volume: VolumeStatus, host: NodeId) -> bool:
+        """Return whether `host` would take the failure for one of its own line, because no relay answers."""
+        failed = [replica.node for replica in volume.replicas if replica.node in self._failed]
+        is_needed = any(needs_relay(self._context, host, node) for node in failed)
+        return is_needed and not self._has_public_relay(host)
 
     # Executors.
 
@@ -733,7 +743,7 @@ class _SurvivingGroup:
             blockers = {node: self._find_volume_blocker(volume, node) for node in hosts}
             hosts = [node for node in hosts if not blockers[node]]
             if not hosts:
-                causes: tuple[Blocker, ...] = ("space", "disks", "quorum")
+                causes: tuple[Blocker, ...] = ("space", "disks", "quorum", "relay")
                 return (), next((cause for cause in causes if cause in blockers.values()), "data")
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
             ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),

@@ -305,6 +305,7 @@ class PrimaryElection:
             # After a forced failover, `min_replicas` is 1 only until a second node has caught up.
             full = former.full_replicas if former else ()
             bootstrapped = VolumeConfiguration(self.ballot, 0, voter_set, None, non_voters, switch, 1, full)
+            self._voter.rivals.waive()
             self.result = ElectionResult(bootstrapped, me, supporters[me], True)
         else:
             # The newest state has every acknowledged write, unless a voter was restored from an old disk.

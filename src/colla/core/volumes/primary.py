@@ -34,7 +34,6 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VoterSet,
 )
-from colla.core.volumes.rivals import needs_relay
 from colla.core.volumes.status import explain_no_quorum, is_draining, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
@@ -350,7 +349,7 @@ class PrimaryState:
                 self._update_rival(node, peer, now)
             for node, contact_s in list(rivals.contact_s.items()):
                 is_silent = now.boot_s - contact_s >= self._config.voter_timeout_s
-                if is_silent and not needs_relay(self._context, node):
+                if is_silent and not rivals.needs_relay(node):
                     rivals.drop(node)
             rivals.advance(late_s, now, is_primary=True)
             self._tell_standbys_that_are_behind(now)
@@ -369,7 +368,7 @@ class PrimaryState:
 
     def _may_succeed(self, node: NodeId, now: Instant) -> bool:
         # Responses wait for a rival that needs a relay, so it must keep up.
-        keeps_up = not needs_relay(self._context, node) or self.is_caught_up(node, now)
+        keeps_up = not self._voter.rivals.needs_relay(node) or self.is_caught_up(node, now)
         return keeps_up and node in self.configuration.data_nodes and not self._peers[node].leaving
 
     def _tell_standbys_that_are_behind(self, now: Instant) -> None:

@@ -35,19 +35,19 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import REASON_CHARS_MAX, VolumeBlocker
 
 
-def needs_relay(context: Context, other: NodeId) -> bool:
-    """Return whether this node must reach a relay to go on without `other`.
+def needs_relay(context: Context, node: NodeId, other: NodeId) -> bool:
+    """Return whether `node` must reach a relay to go on without `other`, as far as this node knows.
 
     Nodes at one site share a line, so a relay says nothing about them. A laptop cannot rely on that, because
     it may have lost its Wi-Fi, and others can only while it is on their LAN.
     """
-    entry = context.presence.entry(other)
-    if not context.own.uses_relays or entry is None or not entry.announcement.uses_relays:
+    entries = map(context.presence.entry, (node, other))
+    if not all(entry is not None and entry.announcement.uses_relays for entry in entries):
         return False
-    site = context.site_of(context.me)
-    if not site or site != context.site_of(other) or not context.is_stable(context.me):
+    site = context.site_of(node)
+    if not site or site != context.site_of(other) or not context.is_stable(node):
         return True
-    return not (entry.announcement.stable or other in context.own.laptops_on_lan)
+    return not (context.is_stable(other) or other in context.own.laptops_on_lan)
 
 
 def explain_silence(context: Context, nodes: Iterable[NodeId]) -> VolumeBlocker:
@@ -137,9 +137,13 @@ class VolumeRivals:
         self.contact_s = {}
         self._absent = []
 
+    def needs_relay(self, node: NodeId) -> bool:
+        """Return whether this node must reach a relay to go on without `node`."""
+        return needs_relay(self._context, self._context.me, node)
+
     def list_guarded(self) -> list[NodeId]:
         """Return the rivals without which this node goes on only if a relay answers."""
-        return [node for node in self.contact_s if needs_relay(self._context, node)]
+        return [node for node in self.contact_s if self.needs_relay(node)]
 
     def list_cut_off(self, now: Instant) -> list[NodeId]:
         """Return the rivals that may have gone on, because this node reached no relay when it lost them."""
@@ -184,10 +188,8 @@ class VolumeRivals:
         return has_left or context.disk_full(node) or not is_eligible
 
     def _is_absent(self, node: NodeId) -> bool:
-        context = self._context
-        return not (context.presence.is_present(node) or self._has_withdrawn(node)) and needs_relay(
-            context, node
-        )
+        is_offline = not self._context.presence.is_present(node)
+        return is_offline and not self._has_withdrawn(node) and self.needs_relay(node)
 
     def compute_lease_end_s(self, now: Instant) -> float:
         """Return until when (boot clock) no rival that needs a relay can have taken over from the primary."""

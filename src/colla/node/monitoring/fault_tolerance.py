@@ -72,6 +72,7 @@ DOUBT_REASONS: Final = {
     "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
     "platform": "the other computers have a processor architecture on which it has not run",
     "links": "some of the remaining computers may not reach each other",
+    "relay": "the remaining computer reaches no relay, so it would wait as if it were cut off",
     "unverified": "no other computer has confirmed that it could take over. One may be busy or still be "
     "copying data",
     "space": "too few of the remaining computers have space for its data",
