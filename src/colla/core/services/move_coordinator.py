@@ -78,7 +78,8 @@ class MoveCoordinator:
         is_editor = member is not None and may_change(
             context.membership, member, service.owner, *service.delegates
         )
-        if not (is_editor or self._is_return(peer, query, mastership, service)):
+        is_receiver = member is not None and member == service.offered_to
+        if not (is_editor or is_receiver or self._is_return(peer, query, mastership, service)):
             return MoveResponse(query.move, "failed", "only those who may change the service may move it")
         if move is not None and move.response.move != query.move and move.response.state == "pending":
             return MoveResponse(

@@ -8,7 +8,7 @@ so an interrupted move cannot leave a service pinned.
 
 Invariants:
 - A move is a lease. It ends `move_lease_s` after the last query, and leaves no state that affects placement.
-- The master moves a service only for a member who may change it, or to a node that it prefers.
+- The master moves a service only for a member who may change or accept it, or to a node that it prefers.
 - A move has one attempt. If that fails, the source keeps the service or is the first to get it back.
 - The wait for a return to the preferred node grows with each return that does not last, across restarts.
 """
@@ -112,8 +112,12 @@ class MoveRequester:
 
     @handles(MoveService)
     def on_move_request(self, request_id: int, request: MoveService, now: Instant) -> None:
-        """Query the master about the move. Raises `CollaError` unless this member may change the service."""
-        self._catalog.require_changeable(request.service, self._context.require_member())
+        """Query the master about the move. Raises `CollaError` unless this member may change or accept it."""
+        me = self._context.require_member()
+        service = self._catalog.service(request.service)
+        # The acceptance may disallow the node that runs it.
+        if service is None or service.offered_to != me:
+            self._catalog.require_changeable(request.service, me)
         response = self._poll(MoveQuery(request.service, request.move, request.node), now)
         self._context.outbox.put(Respond(request_id, response, unbarriered=True))
 

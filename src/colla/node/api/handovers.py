@@ -16,7 +16,7 @@ from colla.model.findings import Finding, warn_about_service
 from colla.model.service import Service
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.domains import take_over_domain
-from colla.node.api.exclusion import warn_about_transfer
+from colla.node.api.exclusion import prepare_transfer
 from colla.node.api.health import merge_findings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.succession import list_domain_warnings, list_lost_devices
@@ -48,7 +48,7 @@ async def _accept_handover(call: ApiCall[AcceptHandoverRequest]) -> HandoverResp
         try:
             service = _require_service(call.core, service_id)
             name = core.display_name(service)
-            effects = await warn_about_transfer(call, service, me)
+            effects = await prepare_transfer(call, service, me)
             effects += warn_about_lost_nodes(core, service, me, adopts=True, trusts=trust)
             await call.submit(AcceptTransfer(service.id, code, trust))
         except CollaError as error:

@@ -69,7 +69,7 @@ from colla.node.api.audience import find_exposure, follow_delegates
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
-from colla.node.api.exclusion import warn_about_role, warn_about_transfer
+from colla.node.api.exclusion import prepare_role_change, prepare_transfer
 from colla.node.api.local_node import (
     check_agents,
     get_local_node,
@@ -401,7 +401,7 @@ async def _set_role(call: ApiCall[RoleRequest]) -> GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
     member = call.resolve_member(call.path["name"])
     role = _parse_role(call.body.role)
-    findings = await warn_about_role(call, member, role)
+    findings = await prepare_role_change(call, member, role)
     changed: GroupChanged = await call.submit(SetMemberRole(member, role))
     return GroupChangeResponse(changed.copies, findings)
 
@@ -538,7 +538,7 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferSe
     mine = core.membership.owner_of(core.identity.node) or MemberId(b"")
     owner = call.resolve_member(call.body.member) if call.body.member else mine
     service = call.resolve_service()
-    findings = await warn_about_transfer(call, service, owner) if owner == mine else ()
+    findings = await prepare_transfer(call, service, owner) if owner == mine else ()
     if owner != service.owner:
         findings += warn_about_lost_nodes(core, service, owner, adopts=owner != mine)
     changed: ServiceWritten = await call.submit(TransferService(service.id, owner))

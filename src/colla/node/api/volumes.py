@@ -65,7 +65,7 @@ from colla.model.volume import (
 from colla.model.volume_layout import VolumeLayout
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.deployed_files import create_with_files
-from colla.node.api.exclusion import warn_about_allowed_nodes
+from colla.node.api.exclusion import prepare_allowed_nodes
 from colla.node.api.key_values import open_spool, write_key_values
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.unfinished_restores import discard_unfinished, is_name_free
@@ -622,7 +622,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
     if settings := core.catalog.rollback_settings(call.resolve_service().id, with_volume=with_volume):
-        findings += await warn_about_allowed_nodes(call, service, settings.specification.runs_on)
+        findings += await prepare_allowed_nodes(call, service, settings.specification.runs_on)
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
         findings += _warn_about_restrictions(name, before, settings.specification)
         if (service.specification.own_login, settings.specification.own_login) == ("ready", "setup"):

@@ -624,6 +624,8 @@ class BackupService:
         rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
         online = [node for node in nodes if node != me and core.presence.is_present(node)]
         is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
+        if service.pending_imports or service.restore_source:
+            is_due = False  # The run starts when its data has arrived.
         if self.find_sleeping_host(plan.target.repository):
             is_due = False  # The run starts when that node wakes, and only a long wait is reported.
         self._due_ticks[service_id] = self._due_ticks[service_id] + 1 if is_due else 0

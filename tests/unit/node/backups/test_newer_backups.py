@@ -15,7 +15,7 @@ from support.volumes.volume_replicas import SERVICE, SPECIFICATION
 from colla.model import compatibility
 from colla.model.errors import CollaError
 from colla.model.formats import PEER_PROTOCOL_VERSION
-from colla.model.service import Service, SettingOrigins, SignedSpecification
+from colla.model.service import Service, SettingOrigins, SignedSpecification, VolumeSpec
 from colla.node.backups import backup_tree, recovery
 from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
@@ -82,6 +82,24 @@ async def test_a_newer_plan_is_neither_replaced_nor_ignored(node: OldNode, chang
 
     node.publish(interval_s=120.0)
     assert (await node.backups.load_plan(WIKI)).interval_s == 120.0
+
+
+@pytest.mark.parametrize(
+    "service",
+    [
+        replace(WIKI, restore_source="4f9a1c07"),
+        replace(WIKI, specification=replace(SPECIFICATION, volume=VolumeSpec(imports={"/data": 0}))),
+    ],
+    ids=["restore", "import"],
+)
+async def test_data_that_has_not_fully_arrived_is_not_backed_up(node: OldNode, service: Service) -> None:
+    node.publish()
+    assert (await node.backups._run_and_record(service, PLAN)).code == "not_ready"
+
+
+def test_only_a_backup_with_keys_is_too_new_for_the_release_before() -> None:
+    assert compatibility.find_min_protocol(MANIFEST) == 0
+    assert compatibility.find_min_protocol(replace(MANIFEST, has_key_values=True)) == 20
 
 
 async def test_a_protocol_that_no_node_speaks_does_not_stop_the_backups(node: OldNode) -> None:

@@ -169,7 +169,7 @@ async def test_no_snapshot_gives_way_to_a_batch_that_cannot_fit(pair: Pair) -> N
     history = a.data.get_history(SERVICE)
     history.update()
     await server.commit(*file_rows(11, b"film", randbytes(6 << 20)))
-    snapshot = await history.retain("manual")
+    snapshot = await history.retain("update")
     await server.commit(NameChange(ROOT, b"film", 0), InodeChange(11, None))
     a.contributed_bytes = 10 << 20
     assert count_storable_bytes(await a.volume_replica.space_limiter.measure_usage(), SERVICE) > 6 << 20
