@@ -87,7 +87,8 @@ async def test_failed_updates_releases_and_jobs_show_their_output_only_to_the_ow
     files = {"app.py": SCALES.encode(), "fail.py": FAILING.encode(), "colla.toml": settings.encode()}
     directory = oci.write_directory(tmp_path / "scales", files)
     await owner.run_colla("deploy", directory)
-    assert TYPED in (await owner.run_colla("job", "run", "scales", "sum", code=1)).text
+    await owner.run_colla("job", "run", "scales", "sum", code=1)
+    assert TYPED in (await owner.run_colla("logs", "scales")).text
 
     (directory / "colla.toml").write_text(f'release = "python3 fail.py"\n{settings}')
     assert TYPED in (await owner.run_colla("deploy", directory, code=1)).text
