@@ -237,7 +237,7 @@ def test_restoring_a_program_from_before_the_setup_closes_the_app(marker: bytes,
     vault = make_ready_pod()
     vault.call(SetOwnLogin, "ready", b"second")
     saved = replace(vault.service.specification, object_bytes=7, setup_marker=marker)
-    prepared = Mock(definition=Mock(specification=saved), program_problem="")
+    prepared = Mock(definition=Mock(specification=saved, origins=vault.service.origins), program_problem="")
     restored = restore._build_update(vault.owner.core, prepared, vault.service).specification
     assert (restored.own_login, restored.setup_marker) == (own_login, b"second")
 
@@ -275,6 +275,7 @@ async def test_an_upgrade_that_closes_the_app_says_so(monkeypatch: pytest.Monkey
     monkeypatch.setattr(services, "is_update_unstarted", AsyncMock(return_value=False))
     call = make_call(vault)
     call.node.core = call.core
+    call.node.replica_rpc.fetch_stats = AsyncMock(return_value=())
     nodes = NodeChange(vault.service)
     change = await services._update_service(call, body, vault.service, settings, {}, kept, "run", nodes)
     assert "setup_unconfirmed" in [finding.code for finding in change.findings]
