@@ -182,7 +182,8 @@ def _format_audience(report: ServiceInfo) -> str:
 
 def _format_readers(report: ServiceInfo) -> str:
     names = ["all members" if entry == ALL_MEMBERS else entry for entry in report.readers]
-    return format_list([*names, "administrators"])
+    visitors = ["and anyone as far as the app shows it"] if report.specification.is_public else []
+    return format_list([*names, "administrators", *visitors])
 
 
 def _format_allowed(report: ServiceInfo) -> str:

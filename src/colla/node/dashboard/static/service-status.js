@@ -153,7 +153,7 @@ function Details({ service, status, refresh }) {
     [labels.version, service.version],
     [labels.access, isPublic ? labels.public : restricted],
     [labels.audience, service.audience.map(entry => labels.audiences[entry] || entry).join(', ')],
-    [labels.readers, labels.listReaders(service.readers)],
+    [labels.readers, labels.listReaders(service.readers) + (isPublic ? labels.publicReaders : '')],
     ...command.length && !service.origins.app
       ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
     ...raw_tcp ? [[labels.connect, html`<samp>colla port-forward ${service.name}</samp>`]] : [],
