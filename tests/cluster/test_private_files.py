@@ -167,3 +167,12 @@ async def test_copies_from_the_previous_release_are_confined_by_the_next_deploy(
     member = await join_prying(club, "eve", "member")
     await wait_until_tried(club, "diary", member)
     assert member.name not in list_holders(club, b"old edition")
+
+
+async def test_the_last_allowed_node_does_not_leave_with_the_files_unasked(club: Club) -> None:
+    await deploy_site(club, "diary", "my own words", "--runs-on mine")
+    await club.nodes["cellar"].ask(lambda client: client.leave())
+    with pytest.raises(CollaError, match="The files of the app diary") as refusal:
+        await club.nodes["attic"].ask(lambda client: client.leave())
+    assert refusal.value.code == "last_copy"
+    assert "shed" not in list_holders(club, b"my own words")

@@ -104,7 +104,7 @@ def _classify(entry: os.DirEntry[str]) -> EntryKind:
 def resolve_inside(root: Path, path: str) -> Path:
     """Return where the relative `path` leads from `root`. Raises `CollaError` (`link_refused`) if outside."""
     if not (target := Path(os.path.realpath(root / path))).is_relative_to(root.resolve()):
-        hint = "Use a path inside it, or a copy of the link's target if every member may read that."
+        hint = "Use a path inside it, or a copy of the link's target if that may be uploaded."
         raise CollaError("link_refused", f"{path!r} points outside the directory.", hint)
     return target
 

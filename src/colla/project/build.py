@@ -149,7 +149,7 @@ def copy_project_files(
 def blank_denied_files(directory: Path, denied: frozenset[str]) -> None:
     """Replace the files of a copied site that `.htaccess` protects with empty files.
 
-    A static site never reads them, and without their content no member can reveal them.
+    A static site never reads them, and without their content no node can reveal them.
 
     Args:
         denied: The protected paths, as in `HtaccessReport`.

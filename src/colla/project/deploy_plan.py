@@ -309,7 +309,7 @@ def stage_plan(
 
 
 def _remove_variables(project: Path, directory: Path) -> None:
-    """Remove `[env]` from the copy of colla.toml in `directory`, which every member and guest can read."""
+    """Remove `[env]` from the copy of colla.toml in `directory`, which all allowed nodes store."""
     copy = directory / resolve_inside(project, SETTINGS_NAME).relative_to(project.resolve())
     settings = {key: value for key, value in _read_toml(project).items() if key != "env"}
     if copy.exists():
@@ -1050,7 +1050,7 @@ def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[s
     names = check_secret_names(settings.secrets)
     both = sorted(set(names) & set(settings.env))
     if both:
-        hint = "Remove it from `[env]`, whose values every member can read in the deployed files."
+        hint = "Remove it from `[env]`, whose values are ordinary variables."
         raise CollaError(
             "bad_colla_toml",
             f"{both[0]} is listed as a secret but also has a value in {SETTINGS_NAME}.",
@@ -1273,8 +1273,8 @@ def warn_about_private(private: tuple[str, ...]) -> Iterator[str]:
     """Yield a warning that these paths, which look private, are uploaded, if there are any."""
     if private:
         yield (
-            f"{_format_names(private)} will be uploaded too, and every member can read it. Remove "
-            "it if that is not intended."
+            f"{_format_names(private)} will be uploaded too, and every member whose nodes may run the "
+            "service can read it. Remove it if that is not intended."
         )
 
 

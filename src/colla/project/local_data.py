@@ -1,7 +1,7 @@
 """Finds the data on the deploying computer that moves into a service's volume.
 
 Invariants:
-- Local data is never part of the upload, which every member can read.
+- Local data is never part of the upload, which every allowed node can read.
 - It is copied only into a part of the volume that is new, or whose import is unfinished.
 - Nothing outside the project is copied without a grant, and nothing while a known container can write it.
 """
@@ -104,8 +104,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
             is_late = target in inner and not _is_new(place, deployed)
             (uploaded if is_late or (_may_be_code(place, plan) and not moves_in) else data).append(place)
     warnings = [
-        f"{local_data.name} is uploaded with the program, and every member can read it. If it is private, "
-        "move it out of the project."
+        f"{local_data.name} is uploaded with the program, and every member whose nodes may run the service "
+        "can read it. If it is private, move it out of the project."
         for local_data in uploaded
         if local_data.path and has_entries(local_data.path)
     ]
@@ -242,7 +242,8 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
         GrantRequest(
             f"copy:{data.name}",
             f"move this directory to {data.target} in the service's volume (if the program opens it as "
-            f"{data.name}, pass {_format_option(data)} to upload it, which lets every member read it)",
+            f"{data.name}, pass {_format_option(data)} to upload it, which lets every member whose "
+            "nodes may run the service read it)",
         )
         for data in present
         if _may_be_code(data, plan) and data.target not in _get_imports(deployed)
@@ -296,7 +297,8 @@ def prepare_import(
             deployed and is_in_volume(deployed, APP_DIRECTORY)
         ):
             found.notes.append(
-                "Apart from SQLite databases, the files in `.` are uploaded, and every member can read them. "
+                "Apart from SQLite databases, the files in `.` are uploaded, and every member whose nodes "
+                "may run the service can read them. "
                 "To move a directory in privately, name it with a further --volume."
             )
         volume = plan.specification.volume or before
@@ -346,9 +348,9 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
     requests = request_data_in_image(ImageSource("", context=root), data)
     require_grants(plan.specification.name, requests, plan.options.grants)
     return [
-        f"{local_data.name} does not move into the volume at {local_data.target}, and every member can read "
-        "what the Dockerfile copies. To move it in privately, mount it in a Compose file or use "
-        "`colla volume import`."
+        f"{local_data.name} does not move into the volume at {local_data.target}, and every member whose "
+        "nodes may run the service can read what the Dockerfile copies. To move it in privately, mount it in "
+        "a Compose file or use `colla volume import`."
         for local_data in data
         if _is_new(local_data, deployed)
     ]
@@ -383,7 +385,7 @@ def _warn_about_changes(plan: DeployPlan, data: LocalData, imported_ms: int) -> 
         names = format_names(os.path.normpath(data.name / file.relative_to(data.path)) for file in newer)
         code = ""
         if plan.specification.containers:
-            code = f'. If they are code that every member may read, set `x-colla: {{code: ["{data.name}"]}}`'
+            code = f'. If they are code, set `x-colla: {{code: ["{data.name}"]}}`'
         how = f" or with `{_format_import(plan, data, str(data.path))}`" if data.path.is_dir() else ""
         yield (
             f"The local state of {names} is not applied by a deploy, because {data.name} is in a volume that "

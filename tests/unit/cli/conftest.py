@@ -27,7 +27,7 @@ from colla.api.protocol import (
     EmptyResponse,
 )
 from colla.cli.app import build_cli
-from colla.node.storage.settings import write_directory_version
+from colla.node.storage.directory_version import write_directory_version
 
 TOKEN = "the-token"
 Responder = Callable[[bytes], Any]

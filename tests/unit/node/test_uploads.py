@@ -85,7 +85,7 @@ async def test_concurrent_uploads_do_not_delete_each_other(
 @pytest.mark.parametrize("private", [".env", "home/.ssh/config", "id_rsa"])
 def test_files_that_look_private_are_rejected(tmp_path: Path, private: str) -> None:
     assert plan_upload(create_files(tmp_path, "site/index.html", "site/.git/HEAD", "site/.venv/id_rsa"))
-    with raises_code("looks_private", match="every member of the group"):
+    with raises_code("looks_private", match="every member whose nodes"):
         plan_upload(create_files(tmp_path, f"site/{private}"))
 
 

@@ -243,7 +243,7 @@ async def test_a_program_that_is_its_own_volume_keeps_its_databases_private(
     with closing(sqlite3.connect(group.project / "notes.db")) as database:
         database.executescript(f"PRAGMA journal_mode = WAL; CREATE TABLE {PRIVATE} (a)")
         sources = await group.deploy({"run.sh": "", "pages/a": PRIVATE}, volume_paths=(".", "pages"))
-        assert list(sources) == ["./notes.db", "./pages"] and "every member can read them" in group.remarks
+        assert list(sources) == ["./notes.db", "./pages"] and "run the service can read them" in group.remarks
         assert not await group.deploy({}, volume_paths=(".",))
 
 

@@ -60,7 +60,9 @@ def plan_upload(
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
     if found := next((entry.path for entry in walk(directory) if entry.location.name in PRIVATE_NAMES), None):
-        text = f"{found} looks like a private file, and every member of the group could read it."
+        text = (
+            f"{found} looks like a private file, and every member whose nodes may run the app could read it."
+        )
         raise CollaError(
             "looks_private",
             text,

@@ -149,7 +149,10 @@ class LossFinder:
         receivers = self.list_receivers() if hands_over else []
         volumes = await self.list_volumes(receivers)
         lost = [loss.name for loss in volumes]
-        objects = [] if receivers else self.describe_objects(await self.list_last_objects(), lost)
+        last = [
+            wanted for wanted in await self.list_last_objects() if not self._may_receive(receivers, wanted)
+        ]
+        objects = self.describe_objects(last, lost)
         backups = list(self._list_backups())
         found = [*volumes, *backups, *await self.list_snapshots(lost), *self._list_unsent_writes(), *objects]
         found += self.list_last_administrator() if self._is_departure else []
@@ -396,6 +399,10 @@ class LossFinder:
                 if not any(node in staying for node in holders) and (is_held or may_be_held):
                     found.append(wanted)
         return found
+
+    def _may_receive(self, receivers: Sequence[NodeId], wanted: ScopedObject) -> bool:
+        service = self._core.catalog.service(ServiceId(wanted.scope))
+        return any(service is None or self._core.context.may_hold_files(service, node) for node in receivers)
 
     def _name_uses(self, objects: Collection[ObjectId], except_for: Collection[str] = ()) -> list[str]:
         """Name the current programs and the shared files among `objects`. colla's own have no names."""

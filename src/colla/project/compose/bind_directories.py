@@ -1,7 +1,7 @@
 """Inspects a directory that a Compose file mounts, to decide whether it holds code or data.
 
 A Compose file does not say which it is. Treating code as data only delays an update, and the user is warned
-about that. Treating data as code lets every member read it, and loses writes. So every doubt means data.
+about that. Treating data as code loses writes. So every doubt means data.
 """
 
 from __future__ import annotations

@@ -310,7 +310,7 @@ class ComposeMounts:
             ):
                 text = (
                     f"{source} is in a data directory, but is also mounted as a file. That mount is a fixed "
-                    "copy that every member can read. To prevent that, mount its directory instead."
+                    "copy in the deployed files. To prevent that, mount its directory instead."
                 )
                 compose_context.warnings[text] = None
             yield self._mount_file(mount, path)
@@ -381,8 +381,8 @@ class ComposeMounts:
             return
         if classify_file(path) == "data":
             text = (
-                f"upload {source}, so that every member can read it (to keep it in the volume, put it into a "
-                "directory and mount that)"
+                f"upload {source}, so that every member whose nodes may run the service can read it (to keep "
+                "it in the volume, put it into a directory and mount that)"
             )
             self._compose_context.require_grants([GrantRequest(f"read:./{source}", text)])
 
@@ -399,10 +399,7 @@ class ComposeMounts:
                 how += f", because {what} looks like data (if it is code, list it in `x-colla.code`)"
             self._compose_context.add_note(source, how)
             return self._make_volume_mount(mount, source)
-        how = (
-            "read-only code, which each deployment replaces and every member can read (if it is data, pass "
-            "it to --volume)"
-        )
+        how = "read-only code, which each deployment replaces (if it is data, pass it to --volume)"
         if self._writable_targets[source]:
             how = (
                 "code, which each deployment replaces; the program's writes there are lost unless you pass "

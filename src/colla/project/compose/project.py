@@ -683,7 +683,7 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
                 fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
             ):
                 text = (
-                    f"let the build copy {local_data.name} into an image that every member can read (to "
+                    f"let the build copy {local_data.name} into an image that allowed nodes can read (to "
                     f"prevent that, add {inner.as_posix()} to .dockerignore)"
                 )
                 yield GrantRequest(f"read:{local_data.name}", text)
