@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from colla.host import bubblewrap, service_units
+from colla.host import apparmor, bubblewrap, service_units
 from colla.model import finding_kinds as kinds
 from colla.model.finding_kinds import FindingCode, FindingKind
 from colla.platforms import get_user_id
@@ -31,15 +31,6 @@ SYSTEM_ROOT = Path("/")
 IMAGE_MARKER: Final = "opt/colla/entrypoint.sh"
 """A file that exists only in the node's container image."""
 IMAGE_HINT: Final = "Start the node's container with the options in packaging/compose.yaml."
-APPARMOR_DENIALS: Final = ("setting up uid map: Permission denied", "RTM_NEWADDR: Operation not permitted")
-"""The errors that bubblewrap prints when AppArmor blocks it."""
-APPARMOR_RESTRICTION: Final = "proc/sys/kernel/apparmor_restrict_unprivileged_userns"
-APPARMOR_PROFILE: Final = "etc/apparmor.d/bwrap"
-APPARMOR_STEPS: Final = (
-    'echo "abi <abi/4.0>, profile bwrap /usr/bin/bwrap flags=(unconfined) { userns, }"'
-    f" > /{APPARMOR_PROFILE}",
-    f"apparmor_parser -r /{APPARMOR_PROFILE}",
-)
 USER_BUS_UNIT: Final = "usr/lib/systemd/user/dbus.socket"
 USER_BUS_STEPS: Final = ("systemctl --user daemon-reload", "systemctl --user start dbus.socket")
 """A systemd instance that is older than the package does not start the bus by itself."""
@@ -170,7 +161,7 @@ def build_setup_command(missing: Sequence[MissingPrerequisite]) -> str:
 def read_tool_times() -> dict[Path, int]:
     """Return the change time in nanoseconds of each existing file that decides what an environment can do."""
     programs = map(shutil.which, ("bwrap", "fusermount3", "podman", "newuidmap", "catatonit"))
-    files = (APPARMOR_PROFILE, "dev/fuse", "etc/subuid", "etc/subgid", f"run/user/{get_user_id()}/bus")
+    files = (apparmor.PROFILE, "dev/fuse", "etc/subuid", "etc/subgid", f"run/user/{get_user_id()}/bus")
     times = {}
     for path in (*map(Path, filter(None, programs)), *(SYSTEM_ROOT / name for name in files)):
         with suppress(OSError):  # The file is not installed.
@@ -228,9 +219,10 @@ def _check_sandbox() -> MissingPrerequisite | None:
         return None
     text = f"This computer cannot run programs such as the wiki in a sandbox, because {problem}."
     packages = () if problem.is_installed else ("bubblewrap",)
-    is_restricted = _read_system_file(APPARMOR_RESTRICTION).strip() == "1"
-    if is_restricted or any(words in problem.output for words in APPARMOR_DENIALS):
-        return MissingPrerequisite(kinds.SANDBOX.code, text, packages, APPARMOR_STEPS)
+    is_restricted = _read_system_file(apparmor.RESTRICTION).strip() == "1"
+    if is_restricted or any(words in problem.output for words in apparmor.DENIALS):
+        steps = apparmor.list_steps(SYSTEM_ROOT, is_blocked=problem.is_installed)
+        return MissingPrerequisite(kinds.SANDBOX.code, text, packages, steps)
     hint = "" if packages else "Allow user namespaces on this computer."
     return MissingPrerequisite(kinds.SANDBOX.code, text, packages, hint=hint)
 
