@@ -13,6 +13,7 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId
 from colla.model.record import TOPIC_MEMBERSHIP
+from colla.node.storage.directory_version import write_directory_version
 from colla.node.storage.group_directory import FOUNDING_FILE, create_group, reconcile_founding_records
 from colla.node.storage.settings import (
     MEMBER_KEY,
@@ -20,7 +21,6 @@ from colla.node.storage.settings import (
     generate_key,
     read_key,
     read_settings,
-    write_directory_version,
     write_settings,
 )
 
