@@ -504,4 +504,4 @@ async def test_a_backup_whose_program_no_node_can_run_is_restored_and_stays_stop
     call.body = BackupRestoreRequest(BackupListRequest("wiki", BackupRepository(node.target.repository, KEY)))
     restored = await api._restore_backup(call)
     assert "`colla deploy DIRECTORY --name wiki`" in str(restored.findings[0])
-    call.submit.assert_awaited_with(SetActive(create.return_value, False))
+    call.submit.assert_awaited_with(SetActive(create.return_value, False, ends_restore=True))
