@@ -283,9 +283,10 @@ VOLUME = {
         "write crosses an uplink. `nodes`: they stay at one site as long as it has enough nodes."
     ),
     "reads": (
-        "`relaxed`: downloads and prompt responses to GET and HEAD do not wait for replication while the "
-        "volume is lagging behind a bulk write. Long polls and event streams do. `strict`: every response "
-        "waits. See the guarantees of volumes."
+        "Which responses to GET and HEAD go on while the volume is lagging behind a bulk write. `committed`: "
+        "only the rest of a download of known length. `relaxed`: also prompt responses, which can show a "
+        "write that a failover undoes. `strict`: none, and a volume over its limit cannot be read. See the "
+        "guarantees of volumes."
     ),
     "size": (
         'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '

@@ -4,7 +4,7 @@ Each connection carries one request: either CONNECT (for encrypted traffic) or p
 URL. A replica's ordinary TCP connections also arrive here, as CONNECT requests that its shim makes.
 
 To prevent server-side request forgery, the proxy connects only to an IP address that `DestinationGuard`
-allows, never to a name.
+allows, never to a name. What a stateful replica then sends passes its output gate.
 
 Source: RFC 9110 and RFC 9112.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Executor
 from typing import Final, Literal
 from urllib.parse import urlsplit
@@ -21,6 +21,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from colla.fair_pool import PoolSlot
+from colla.gateway.interface import ByteStream
+from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
 from colla.http.destinations import (
     PORTS_REFUSED,
@@ -30,6 +32,7 @@ from colla.http.destinations import (
     may_be_public_name,
 )
 from colla.http.head import HEAD_END, encode_head, encode_text_response, parse_request_head
+from colla.model.errors import CollaError
 
 HEAD_BYTES_MAX: Final = 16 << 10
 HEAD_S_MAX: Final = 10.0
@@ -101,6 +104,7 @@ async def serve_egress(
     slot: PoolSlot | None = None,
     ports_refused: Collection[int] = PORTS_REFUSED,
     block_reason: EgressBlock | None = None,
+    wait_for_release: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Serve one proxy connection from a replica until it ends. The caller then closes `writer`.
 
@@ -114,8 +118,10 @@ async def serve_egress(
         slot: The connection's place in a pool, which evicts it if too many are idle or stalled.
         ports_refused: The destination ports that the node's owner keeps closed.
         block_reason: Why the replica may not use the Internet at all, or None.
+        wait_for_release: Returns when the output that a stateful replica has produced so far may leave, or
+            raises `CollaError`.
     Raises:
-        ConnectionError: The connection to either side failed.
+        ConnectionError: The connection to either side failed, or the replica's output was discarded.
     """
     client = SocketStream(reader, writer)
     try:
@@ -129,12 +135,19 @@ async def serve_egress(
         return
     try:
         _enable_keepalive(upstream.writer.get_extra_info("socket"))
-        await (
-            upstream.write(destination.initial_bytes)
-            if destination.initial_bytes
-            else client.write(b"HTTP/1.1 200 Connected\r\n\r\n")
-        )
-        await pump(client, upstream, slot=slot)
+        program: ByteStream = client
+        if wait_for_release:
+            # Input goes on while the lease pauses, because only what leaves can acknowledge a write.
+            program = OutputGateStream(client, lambda *_: wait_for_release(), lambda: None)
+        if destination.initial_bytes:
+            if wait_for_release:
+                await wait_for_release()
+            await upstream.write(destination.initial_bytes)
+        else:
+            await client.write(b"HTTP/1.1 200 Connected\r\n\r\n")
+        await pump(program, upstream, slot=slot)
+    except CollaError as error:
+        raise ConnectionResetError(error.message) from error
     except OSError as error:  # A host that stops responding causes ETIMEDOUT or EHOSTUNREACH.
         raise ConnectionResetError(str(error)) from error
     finally:

@@ -1,7 +1,7 @@
 """The output gate, which delays a stateful replica's output until its earlier writes are replicated.
 
-The gate works on bytes, so it covers HTTP, WebSocket, raw TCP and the replica's calls to other services
-alike.
+The gate works on bytes, so it covers HTTP, WebSocket, raw TCP and the replica's calls to other services and
+to the Internet alike.
 
 Invariants:
 - Replication is awaited after a chunk is read, and chunks leave in order. The end of the stream is delayed

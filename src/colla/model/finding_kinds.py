@@ -508,6 +508,11 @@ UDP_BLOCKED: Final = FindingKind("udp_blocked", dismissal=None, grouping=None, c
 # Fault tolerance.
 
 ANSWER_OVERRULED: Final = FindingKind("answer_overruled", dismissal=None, grouping=None)
+EGRESS_NOT_HELD: Final = FindingKind(
+    "egress_not_held",
+    dismissal=Dismissal("egress-not-held", "service", is_settled=False),
+    grouping="{} may tell other servers of writes that a failover then undoes.",
+)
 GUARANTEE_PENDING: Final = FindingKind(
     "guarantee_pending",
     dismissal=Dismissal("latest-writes", "service", is_settled=False),
@@ -547,6 +552,7 @@ TRANSFER_LOSES_NODES: Final = FindingKind("transfer_loses_nodes", dismissal=None
 FREEZE_FAILED: Final = FindingKind("freeze_failed", dismissal=None, grouping=None)
 METADATA_NOT_RESTORED: Final = FindingKind("metadata_not_restored", dismissal=None, grouping=None)
 MODE_CHANGE_PENDING: Final = FindingKind("mode_change_pending", dismissal=None, grouping=None)
+OUTPUT_HELD: Final = FindingKind("output_held", dismissal=None, grouping=None)
 NO_AUTOMATIC_FAILOVER: Final = FindingKind("no_automatic_failover", dismissal=None, grouping=None)
 NO_UNDO_SNAPSHOT: Final = FindingKind("no_undo_snapshot", dismissal=None, grouping=None)
 NODE_FULL: Final = FindingKind("node_full", dismissal=None, grouping=None, role="explanation")

@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model.compatibility import Since
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import PLATFORMS_MAX, PlatformName
@@ -132,6 +133,9 @@ def is_covered(path: str, outer: str) -> bool:
     return f"{path}/".startswith(f"{outer}/") and not f"{path}/".startswith(caches)
 
 
+VolumeReads = Literal["committed", "relaxed", "strict"]
+
+
 class VolumeSpec(msgspec.Struct, frozen=True):
     """A service's volume: the directories that persist across replicas and are replicated to other nodes."""
 
@@ -151,9 +155,10 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """Who chose `consistency`; the node sets this. With `default`, `consistency` is only the initial mode,
     and the volume becomes `consistent` automatically. Unset counts as `owner`.
     """
-    reads: Literal["relaxed", "strict"] = "relaxed"
-    """With `relaxed`, downloads and prompt responses to GET and HEAD do not wait for replication while the
-    volume lags behind a bulk write. With `strict`, every response waits.
+    reads: Annotated[VolumeReads, Since(20, ("committed",))] = "relaxed"
+    """Which responses to GET and HEAD need not wait for replication while the volume lags behind a bulk
+    write. With `committed`, which a deploy writes by default, that is only the rest of a download of known
+    length, and a full volume can still be read. `relaxed` adds prompt responses. With `strict`, all wait.
     """
     min_replicas: Literal[1, 2] | None = None
     """How many disks must hold a write before a response acknowledges it, in `consistent` mode. With 1, the

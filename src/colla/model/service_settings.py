@@ -28,6 +28,7 @@ from colla.model.service import (
     SettingOrigins,
     SignedSpecification,
     Specification,
+    VolumeReads,
     VolumeSpec,
 )
 from colla.model.service_ports import make_ports_private
@@ -54,6 +55,9 @@ VOLUME_CONSISTENCY: Final = "volume.consistency"
 VOLUME_STATE: Final = ("imports", "names")
 """The fields of a volume that describe what it holds. Nobody can set them, and no rollback undoes them."""
 VOLUME_PATHS: Final = "volume.paths"
+VOLUME_READS: Final = "volume.reads"
+DEFAULT_READS: Final = "committed"
+"""What a deploy writes unless the project asks for another value. The stored default is older."""
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
 """The settings that are stored, with their origins, in records of their own."""
@@ -163,6 +167,15 @@ def has_default_size(origins: SettingOrigins) -> bool:
 def has_chosen_nodes(runs_on: AllowedNodes, origins: SettingOrigins) -> bool:
     """Return whether the owner has chosen the allowed nodes, which then do not follow the audience."""
     return origins.runs_on in (FLAG, FILES_ANY) or (origins.runs_on == FILES and not runs_on.allows_any)
+
+
+def get_reads(service: Service) -> VolumeReads:
+    """Return the value of `volume.reads` that is in effect on this node.
+
+    A `strict` that nobody chose stands for `committed`, which some node did not know at the deploy.
+    """
+    reads = service.specification.volume.reads if service.specification.volume else "strict"
+    return "committed" if reads == "strict" and VOLUME_READS in service.origins.defaults else reads
 
 
 def format_setting(path: str) -> str:
@@ -425,9 +438,8 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         else:
             was, becomes = (_format_value(path, settings.get(path)) for settings in (old, new))
             # A new volume brings all its settings along, most of which nobody chose.
-            is_implied = path == "volume.consistency_source" or new.get(path) == DEFAULT_SETTINGS.get(
-                path, ...
-            )
+            default = DEFAULT_READS if path == VOLUME_READS else DEFAULT_SETTINGS.get(path, ...)
+            is_implied = path == "volume.consistency_source" or new.get(path) == default
             if action == "changed" or path == "volume.paths" or (was != becomes and not is_implied):
                 changes.append(SettingChange(format_setting(path), values=f"{was} -> {becomes}"))
     changes += _list_renames(before.specification.volume, after.specification.volume)

@@ -437,6 +437,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         laptop_copies: The standbys that are often off, have space, and were current within the last week.
         remedy: What a person can do to end `blocker` without the offline nodes.
         is_cut_off: Whether `blocker` is about a node that lost its own connection, so the others may be on.
+        holds_egress: False if the program's traffic to the Internet can bypass the output gate where it runs.
     """
 
     service: ServiceId
@@ -456,6 +457,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     laptop_copies: tuple[NodeId, ...] = ()
     remedy: Fix | None = None
     is_cut_off: bool = False
+    holds_egress: bool = True
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
@@ -465,7 +467,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     @property
     def has_full_guarantee(self) -> bool:
         """Whether every acknowledged write is on a quorum, and on at least two disks."""
-        return self.consistency == "consistent" and self.min_replicas > 1
+        return self.consistency == "consistent" and self.min_replicas > 1 and self.holds_egress
 
     @property
     def trouble(self) -> str:

@@ -10,11 +10,13 @@ import posixpath
 import shlex
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
+from typing import get_args
 
 import msgspec
 
 from colla.model.errors import CollaError
-from colla.model.service import HOME_DIRECTORY, Specification, VolumeSpec, is_covered
+from colla.model.service import HOME_DIRECTORY, Specification, VolumeReads, VolumeSpec, is_covered
+from colla.model.service_settings import DEFAULT_READS
 from colla.project.sizes import parse_size
 
 APP_DIRECTORY = "/app"
@@ -36,7 +38,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         replicas: The number of nodes that store the volume, or None to leave it unspecified.
         exclude: Patterns of files that are not replicated.
         size: The size limit, in bytes or as text such as `10G`.
-        reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
+        reads: `committed`, `relaxed` or `strict`: which reads go on during a bulk write.
         min_replicas: How many disks must hold an acknowledged write (1 or 2), or None for the default.
         spread: `sites` or `nodes`: whether the copies are at different sites, or stay on one LAN.
         only_grows: Whether the data is seldom rewritten, which allows a larger default size.
@@ -47,7 +49,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replicas: int | None = None
     exclude: tuple[str, ...] = ()
     size: str | int | None = None
-    reads: str = DEFAULT_VOLUME.reads
+    reads: str = DEFAULT_READS
     min_replicas: int | None = None
     spread: str = DEFAULT_VOLUME.spread
     only_grows: bool = False
@@ -159,8 +161,11 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
             "a network partition)."
         )
         raise CollaError("bad_volume", f"{settings.consistency!r} is not a valid consistency mode.", hint)
-    if settings.reads not in ("relaxed", "strict"):
-        hint = "Use `relaxed` (reads go on during bulk writes) or `strict` (every response waits)."
+    if settings.reads not in get_args(VolumeReads):
+        hint = (
+            "Use `committed` (only downloads go on during bulk writes), `relaxed` (pages do too) or `strict` "
+            "(every response waits)."
+        )
         raise CollaError("bad_volume", f"{settings.reads!r} is not a valid value for `reads`.", hint)
     if settings.spread not in ("sites", "nodes"):
         hint = "Use `sites` (survives the loss of a site) or `nodes` (writes stay on the LAN)."

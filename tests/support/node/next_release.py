@@ -138,8 +138,8 @@ EDITS: tuple[SourceEdit, ...] = (
     ),
     (
         "model/service.py",
-        'reads: Literal["relaxed", "strict"] =',
-        f'reads: Annotated[Literal["relaxed", "strict", "nearest"], Since({NEXT_PROTOCOL}, ("nearest",))] =',
+        "reads: Annotated[VolumeReads, ",
+        f'reads: Annotated[Literal[VolumeReads, "nearest"], Since({NEXT_PROTOCOL}, ("nearest",)), ',
     ),
     _append("model/authorship.py", "NEUTRAL_SETTINGS: Final = frozenset((", '"priority",'),
     # The field that may be lost.

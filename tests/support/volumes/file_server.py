@@ -24,7 +24,7 @@ class FileServer:
         self.host = host
         self.standby = standby
         self.data = data
-        self.is_relaxed = True
+        self.reads = "relaxed"
         self.ingest = host.data.get_running_ingest(SERVICE)
 
     def write(self, name: str, size_bytes: int) -> Callable[[], object]:
@@ -61,7 +61,7 @@ class FileServer:
                     return
 
         transfer = self.host.data.get_chunk_transfer(SERVICE)
-        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.is_relaxed)
+        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads)
         client = IdentityProxyStream(
             await policy.connect(), lambda head: head, policy.connect, policy.prepare
         )

@@ -237,7 +237,9 @@ async def open_socket() -> AsyncIterator[Any]:
             replicas,
             connect_service,
             tuple,
-            SimpleNamespace(has_hosted_replica=lambda service: False),
+            SimpleNamespace(
+                has_hosted_replica=lambda service: False, get_ingest=lambda service, replica: None
+            ),
             None,
             None,
         )

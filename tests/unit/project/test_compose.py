@@ -602,7 +602,9 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
     )
     specification = read(BLOG + own).plan.specification
     names = specification.volume.names
-    assert specification.volume == VolumeSpec((VOLUMES,), "available", 2, ("rows/log",), 2 << 30, names=names)
+    assert specification.volume == VolumeSpec(
+        (VOLUMES,), "available", 2, ("rows/log",), 2 << 30, reads="committed", names=names
+    )
     assert specification.raw_tcp
 
 

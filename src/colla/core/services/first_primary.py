@@ -110,6 +110,8 @@ def _is_as_suitable(
         return False
     if best.can_track and not candidate.can_track:
         return False
+    if best.holds_egress and not candidate.holds_egress:
+        return False
     if context.slow_flush_s(node) and not context.slow_flush_s(best.node):
         return False
     if _get_upload_limit(context, node) < _get_upload_limit(context, best.node):

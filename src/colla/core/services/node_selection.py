@@ -32,6 +32,7 @@ from colla.core.services.messages import (
 from colla.core.services.outages import describe_shortage, find_blocking_failure
 from colla.core.services.placement import PlacementVerdict, best_spread, choose_executor, rank_candidates
 from colla.core.services.state import VolumeStatusView
+from colla.core.volumes.placement import holds_egress
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
 from colla.model.location import ReplicaPhase
@@ -169,6 +170,7 @@ class NodeSelector:
         if data_nodes and self._is_first_primary(mastership, service, data_nodes[0].node, now):
             # In a burst of deploys, a standby that is free sooner would undo the choice of `first_primary`.
             return [verdict for verdict in data_nodes[:1] if verdict in available]
+        data_nodes = self._prefer_holding(mastership, service, data_nodes, available, now)
         if prepared := self._list_prepared(service, data_nodes):
             # The last host counts as prepared, so that an update or a crash does not move the service.
             data_nodes.sort(
@@ -198,7 +200,25 @@ class NodeSelector:
                     return resumed
         if self._without_failed(mastership, hopeful, stalled_only=True) or (hopeful and not untried):
             return free[:1]
-        return untried or available
+        others = untried or available
+        return [verdict for verdict in others if holds_egress(self._context, service, verdict.node)] or others
+
+    def _prefer_holding(
+        self,
+        mastership: Mastership,
+        service: Service,
+        ranked: list[PlacementVerdict],
+        available: list[PlacementVerdict],
+        now: Instant,
+    ) -> list[PlacementVerdict]:
+        """Leave out the nodes that cannot hold the program's egress, if a better one may soon start it."""
+        hopeful = [
+            verdict
+            for verdict in self._without_failed(mastership, ranked)
+            if verdict in available or self.may_become_free(mastership, verdict.node, now)
+        ]
+        holding = [verdict for verdict in ranked if holds_egress(self._context, service, verdict.node)]
+        return holding if hopeful and hopeful[0] in holding else ranked
 
     def _is_first_primary(self, mastership: Mastership, service: Service, node: NodeId, now: Instant) -> bool:
         """Return whether `node` has created the volume, is still its primary, and may soon start the program.

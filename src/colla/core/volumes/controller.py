@@ -1342,7 +1342,8 @@ class VolumeSubsystem:
         # A primary that is short of space would pass the service back.
         if primary is None or context.is_stable(primary) or controller.voter.contents.space != "ample":
             return False
-        return placement.find_stable_successor(context, service, configuration.voter_set.voters) == context.me
+        voters = configuration.voter_set.voters
+        return placement.find_stable_successor(context, service, voters, primary) == context.me
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""

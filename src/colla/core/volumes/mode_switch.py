@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from colla.core.contract.context import Context
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import LeaseAck, SwitchFix, SwitchPhase, VolumeConfiguration
-from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, VolumeCandidate
+from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, VolumeCandidate, holds_egress
 from colla.model.ids import NodeId
 from colla.model.service import Service
 from colla.model.volume import Consistency
@@ -160,7 +160,7 @@ class ModeSwitch:
             "it is now in consistent mode, which every allowed computer that has stored it has "
             "acknowledged. Their responses wait until enough of them have stored a change"
         )
-        if configuration.required_disks > 1:
+        if configuration.required_disks > 1 and holds_egress(context, service, context.me):
             terms = describe_full_guarantee(context, configuration.voter_set.voters)
             text = f"the full guarantee has begun. {terms}"
         skipped = [

@@ -33,6 +33,9 @@ from colla.model.volume import Consistency
 
 CONSISTENT_VOTERS_MIN = 3
 """The fewest voters with which `consistent` writes continue after any one voter fails."""
+EGRESS_GATE_PROTOCOL = 20
+"""The first protocol whose nodes hold a program's traffic to the Internet."""
+SHARED_NETWORK_ISOLATIONS = ("none", "landlock")
 
 
 class VolumeCandidate(msgspec.Struct, frozen=True):
@@ -50,6 +53,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
         can_track: Whether it would mount the volume for the program.
+        holds_egress: See the function of that name.
         may_receive_move: Whether it has been online for long enough, and has space, to take a healthy copy.
         is_owners: Whether it belongs to the service's owner, whose backups and recovery rely on such a copy.
     """
@@ -68,6 +72,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
     can_track: bool = True
     may_receive_move: bool = True
     is_owners: bool = False
+    holds_egress: bool = True
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
@@ -127,6 +132,7 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
         stores_as_voter=stores and contribution.is_voting and not contribution.paused,
         can_track=can_track(context, service, node),
         is_owners=member == service.owner,
+        holds_egress=holds_egress(context, service, node),
     )
 
 
@@ -134,6 +140,18 @@ def can_track(context: Context, service: Service, node: NodeId) -> bool:
     """Return whether a node is known, and has not announced that it would capture with the slow fallback."""
     entry = context.presence.entry(node)
     return entry is not None and service.specification.environment not in entry.announcement.untracked
+
+
+def holds_egress(context: Context, service: Service, node: NodeId) -> bool:
+    """Return False if the service's traffic to the Internet could bypass its output gate on `node`.
+
+    The node must know that rule, and the program must have no network but the one that the node relays.
+    """
+    if not service.specification.needs_egress:
+        return True
+    entry = context.presence.entry(node)
+    isolation = dict(entry.announcement.isolation).get(service.specification.environment) if entry else None
+    return isolation not in SHARED_NETWORK_ISOLATIONS and context.speaks(node, EGRESS_GATE_PROTOCOL)
 
 
 def may_receive_move(context: Context, node: NodeId, size_bytes: int, now_s: float) -> bool:
@@ -146,9 +164,13 @@ def may_receive_move(context: Context, node: NodeId, size_bytes: int, now_s: flo
     return context.presence.is_present(node) and now_s - entry.since_s >= config.move_after_s * 4.0**outages
 
 
-def find_stable_successor(context: Context, service: Service, voters: Sequence[NodeId]) -> NodeId | None:
-    """Return the first of `voters` that is online, stable and able to run the service, or None."""
+def find_stable_successor(
+    context: Context, service: Service, voters: Sequence[NodeId], primary: NodeId
+) -> NodeId | None:
+    """Return the first of `voters` that is online, stable and as able to run the service as `primary`."""
     for node in filter(context.presence.is_present, voters):
+        if holds_egress(context, service, primary) and not holds_egress(context, service, node):
+            continue
         candidate = describe_candidate(context, service, node)
         if candidate is not None and candidate.stable and candidate.willing and candidate.can_run:
             return node
@@ -179,14 +201,15 @@ def online_candidates(context: Context, service: Service) -> list[VolumeCandidat
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
     """Choose the most suitable node to create a new volume, however many primaries it already has.
 
-    In order, this prefers a node that accepts the data, can run the program, is nearly always online, can
-    mount volumes, and is this node (`me`). Without any candidates, the result is `me`.
+    In order, this prefers a node that accepts the data, can run the program, holds its egress, is nearly
+    always online, can mount volumes, and is this node (`me`). Without any candidates, the result is `me`.
     """
 
     def rank(candidate: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
         return (
             candidate.willing,
             candidate.can_run,
+            candidate.holds_egress,
             candidate.stable,
             candidate.can_track,
             candidate.node == me,
@@ -367,10 +390,8 @@ def _choose(
     voters = configuration.voter_set.voters
     primary = configuration.ballot.node
     chosen = list[VolumeCandidate]()
-    voting = sorted(
-        (candidate for candidate in (*willing, *silent) if candidate.node in (primary, *voters)),
-        key=lambda candidate: candidate.node != primary,
-    )
+    voting = [candidate for candidate in (*willing, *silent) if candidate.node in (primary, *voters)]
+    voting.sort(key=lambda candidate: candidate.node != primary)
     main_site = max(sites := [candidate.site for candidate in voting], key=sites.count, default="")
 
     def rank(candidate: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
@@ -386,6 +407,7 @@ def _choose(
             candidate.node not in voters,
             candidate.node not in data_nodes,
             not candidate.caught_up,
+            not candidate.holds_egress,
             not is_first_of_owner,
             sum(other.member == candidate.member for other in chosen),
             not candidate.can_track,

@@ -37,6 +37,7 @@ from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import VOLUME_REPLICAS_MAX, Service
+from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     NEARLY_FULL,
     NO_POSITION,
@@ -419,10 +420,11 @@ class VolumeStatusCollector:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
         Nodes that lack the links to a quorum are left out, and those whose check nobody awaits come last.
-        Voters come first, and among them those with space to take over, then stable ones, those that can
-        mount volumes, the primary, those that may have the newest data, and fast disks. For a volume that
-        does not exist yet, the result is the node that was chosen to create it. If no recent status is
-        cached, this starts a query and returns None; `VolumeStatusReceived` follows.
+        Voters come first, and among them those with space to take over, then those that hold the
+        program's egress, stable ones, those that can mount volumes, the primary, those that may have the
+        newest data, and fast disks. For a volume that does not exist yet, the result is the node that was
+        chosen to create it. If no recent status is cached, this starts a query and returns None;
+        `VolumeStatusReceived` follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -442,6 +444,7 @@ class VolumeStatusCollector:
                 node in awaited or not statuses[node].is_checking,
                 node in configuration.voter_set.voters,
                 answers[node].confirmed is not None or answers[node].status.contents.space == "ample",
+                placement.holds_egress(self._context, service, node),
                 self._context.is_stable(node),
                 placement.can_track(self._context, service, node),
                 answers[node].confirmed is not None,
@@ -647,6 +650,10 @@ class VolumeStatusCollector:
             findings += warn.about_mode(configuration, primary_response, len(status.stable_nodes))
         elif configuration is not None and min_replicas < service.desired_min_replicas:
             findings += warn.about_min_replicas(configuration)
+        host = primary or (configuration.ballot.node if configuration else service.origin.bootstrap_node)
+        holds_egress = placement.holds_egress(self._context, service, host)
+        if not holds_egress:
+            findings += warn.about_egress(self._context, host)
         status = msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
@@ -657,6 +664,7 @@ class VolumeStatusCollector:
             single_disk_warning=single_disk,
             catch_up=primary_response.catch_up if problem else None,
             is_cut_off=_is_cut_off(problem, primary, statuses),
+            holds_egress=holds_egress,
         )
         remedy = find_remedy(self._context, _format_service_name(self._context, service), status)
         return msgspec.structs.replace(status, remedy=remedy)
@@ -721,6 +729,18 @@ class VolumeWarnings:
         return (
             [halted_warning(self._name, node_name, blocker)] if blocker and blocker.code == "halted" else []
         )
+
+    def about_egress(self, context: Context, node: NodeId) -> list[Finding]:
+        """Warn that `node`, which runs the program, cannot hold its traffic to the Internet."""
+        name = context.node_name(node)
+        text = (
+            f"{name} cannot hold back what the app sends to the Internet, so another server may learn of a "
+            "write that a failover then undoes"
+        )
+        if not context.speaks(node, placement.EGRESS_GATE_PROTOCOL):
+            return self._warn(kinds.EGRESS_NOT_HELD, text, Fix("upgrade_node", node=name))
+        hint = f"That needs a container or bubblewrap. Run `colla doctor`{ELSEWHERE}on {name}."
+        return self._warn(kinds.EGRESS_NOT_HELD, text, hint=hint)
 
     def about_size(self, share: float) -> list[Finding]:
         """Warn if `share`, the used fraction of the size limit, is high."""

@@ -8,12 +8,14 @@ from colla.api.services import OLD_NODES_GRANT
 from colla.core.contract.context import Context
 from colla.core.services.fault_tolerance import find_refusal
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import find_min_protocol
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.object_scope import find_deploy_protocol
-from colla.model.service import Service, SignedSpecification
+from colla.model.service import Service, SignedSpecification, VolumeSpec
+from colla.model.service_settings import VOLUME_READS, ServiceSettings, with_setting
 from colla.node.monitoring.connectivity import format_names
 
 
@@ -34,6 +36,25 @@ def _list_fit_nodes(context: Context, service: Service) -> list[NodeId]:
 def _describe_old_nodes(context: Context, nodes: list[NodeId], name: str) -> str:
     names = format_names(sorted(map(context.node_name, nodes)), "nodes")
     return f"The version of colla on {names} is too old for the settings of {name}."
+
+
+def spare_old_nodes(context: Context, settings: ServiceSettings) -> ServiceSettings:
+    """Return settings with `strict` reads in place of `committed` ones, if a node may not know those.
+
+    Such a node could otherwise neither run nor open the app. It now holds every response, which loses
+    nothing, while the others recognize the substitute by its origin (`get_reads`).
+    """
+    volume = settings.specification.volume
+    if volume is None or volume.reads != "committed":
+        return settings
+    protocol = find_min_protocol(VolumeSpec(reads="committed"))
+    if all(context.find_shared_protocol(node.id) >= protocol for node in context.membership.nodes()):
+        return settings
+    return replace(
+        settings,
+        specification=with_setting(settings.specification, VOLUME_READS, "strict"),
+        origins=replace(settings.origins, defaults=(*settings.origins.defaults, VOLUME_READS)),
+    )
 
 
 def check_old_nodes(context: Context, existing: Service | None, wanted: SignedSpecification) -> None:

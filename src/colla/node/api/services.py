@@ -91,11 +91,14 @@ from colla.model.service import (
 from colla.model.service_settings import (
     API,
     AUDIENCE,
+    DEFAULT_READS,
+    FILES,
     FLAG,
     SECRET_PREFIX,
     ServiceSettings,
     SettingChange,
     format_setting,
+    get_reads,
 )
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import (
@@ -131,7 +134,7 @@ from colla.node.api.narrowing import (
     describe_node_change,
     plan_node_change,
 )
-from colla.node.api.old_nodes import check_old_nodes, warn_about_old_nodes
+from colla.node.api.old_nodes import check_old_nodes, spare_old_nodes, warn_about_old_nodes
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -153,7 +156,7 @@ from colla.node.ingress.token_lookup import can_use, find_sign_in_page
 from colla.node.monitoring.connectivity import check_network, explain_isolation
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance
 from colla.node.runner import now
-from colla.node.volumes.capture_report import check_capture, fetch_capture_report
+from colla.node.volumes.capture_report import check_capture, check_waits, fetch_capture_report
 from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.project.diagnosis import NO_OUTPUT, diagnose_failure, no_capacity_error
 from colla.project.home_page import has_home_page
@@ -436,7 +439,8 @@ async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStat
     name = call.core.display_name(service)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
     losses = [loss for loss in list_undismissed_losses(call.core) if loss.subject.service == service.id]
-    return (*losses, *check_capture(name, service.specification, capture), *status.findings)
+    waits = check_waits(name, service, call.core.node_name(status.primary), capture)
+    return (*losses, *check_capture(name, service.specification, capture), *waits, *status.findings)
 
 
 def _warn_about_slow_disks(call: ApiCall[Any], nodes: Sequence[NodeId]) -> tuple[Finding, ...]:
@@ -771,6 +775,7 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
+    settings = spare_old_nodes(core.context, settings)
     confined = confine_to_audience(call, body, settings, existing)
     settings = ServiceSettings(confined.specification, settings.replicas, confined.origins)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
@@ -999,7 +1004,12 @@ def _merge_volume_spec(
     requested = specification.volume
     before = existing.specification.volume if existing else None
     if requested is None:
-        return before
+        if existing is None or before is None:
+            return None
+        # A project that describes no volume does not ask for relaxed reads.
+        reads = get_reads(existing)
+        is_default = reads == "relaxed" and body.origins.source == FILES
+        return msgspec.structs.replace(before, reads=DEFAULT_READS if is_default else reads)
     unspecified = body.volume_unspecified
     source = requested.consistency_source or "owner"
     if before is not None:

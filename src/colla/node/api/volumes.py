@@ -711,7 +711,7 @@ async def create_clone(
     specification = isolate_clone(specification)
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
-        specification = replace(specification, volume=replace(single, names=volume.names))
+        specification = replace(specification, volume=replace(single, names=volume.names, reads=volume.reads))
     await call.node.files.ensure_local(specification.object, original, call.core.identity.node)
     await discard_unfinished(call, specification.name)
     origins = with_managed_home(SettingOrigins(), has_managed_home(origins))

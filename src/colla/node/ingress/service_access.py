@@ -83,8 +83,9 @@ from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.lan import preferred_port
 from colla.model.own_login import lacks_setup_marker
 from colla.model.processes import get_main_worker
-from colla.model.service import ContainerPort, Service
+from colla.model.service import ContainerPort, Service, VolumeReads
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
+from colla.model.service_settings import get_reads
 from colla.node.ingress.lan_gateway import LanGatewayManager
 from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
 from colla.node.ingress.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
@@ -476,14 +477,13 @@ class NodeTunnels:
                 return self.oidc.open_front_channel(header.service)
             return policy.prepare(request, is_anonymous=is_anonymous) if policy else None
 
-        def has_relaxed_reads() -> bool:
+        def find_reads() -> VolumeReads:
             service = self._core().catalog.service(header.service)
-            volume = service.specification.volume if service else None
-            return volume is not None and volume.reads == "relaxed"
+            return get_reads(service) if service else "strict"
 
         if (ingest := self._volumes.get_ingest(header.service, header.replica)) is not None:
             transfer = self._volumes.get_chunk_transfer(header.service)
-            policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads, peer)
+            policy = VolumeRequestPolicy(ingest, transfer, connect, find_reads, peer)
         reconnect = policy.connect if policy else connect
         stream = IdentityProxyStream(
             await reconnect(), add_identity, reconnect, prepare, delivery_reports=header.delivery_reports

@@ -448,6 +448,7 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     wanted: list[FindingKind] = [] if over_limit else [kinds.VOLUME_NEARLY_FULL]
     if has_standby or kinds.GUARANTEE_PENDING in by_kind:
         wanted += [kinds.SINGLE_DISK, kinds.GUARANTEE_PENDING]
+    wanted.append(kinds.EGRESS_NOT_HELD)
     shown = [by_kind[kind] for kind in wanted if kind in by_kind]
     # `describe_guarantee` speaks for a small group.
     shown = [

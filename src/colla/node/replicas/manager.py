@@ -603,7 +603,7 @@ class ReplicaManager:
         """Materialize the replica's volume, start change capture, and watch for a hang.
 
         This must happen before the replica is reachable, or its responses would bypass the output gate.
-        `has_started` says that the replica is known to have been ready, before this node restarted.
+        `has_started` says that the replica is known to have been ready, even if this node missed the event.
         """
 
         async def get_capture_socket() -> str:
@@ -617,7 +617,9 @@ class ReplicaManager:
 
         if tracked.has_volume and replica in self._tracked:
             ingest = self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
-            ingest.liveness.expects_heartbeats |= has_started
+            if has_started:
+                ingest.is_starting = False
+                ingest.liveness.expects_heartbeats = True
             if replica not in self._watchdogs:
                 self._watchdogs[replica] = spawn_restarting(partial(self._kill_when_hung, replica, ingest))
 
@@ -696,7 +698,7 @@ class ReplicaManager:
                 tracked = self._tracked.get(status.replica_id)
                 service, version = (tracked.service, tracked.version) if tracked else (ServiceId(b""), 0)
                 if tracked is not None:
-                    self._attach_volume(status.replica_id, tracked)
+                    self._attach_volume(status.replica_id, tracked, has_started=status.ready_at is not None)
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
                 found.append(
                     SurveyedReplica(status.replica_id, service, version, status.phase == "ready", status.pod)

@@ -230,12 +230,13 @@ class ReleasePhaseRunner:
         is_complete = alone == effect.specification
         launch = effect if is_complete else replace(effect, replica=_new_replica_id(), specification=alone)
         # A worker fetches its work itself, and must not acknowledge any whose result may be discarded. Other
-        # programs may need another service to pass their health check.
+        # programs may need another service or the Internet to pass their health check.
         trial.holds_output = bool(get_main_worker(alone)) and not alone.healthcheck.command
         async with self._run_hidden(launch, trial, "The new version"):
             status = await self._wait_until_healthy(
                 launch, output, check, WORKER_WATCH_S if trial.holds_output else 0.0
             )
+            trial.holds_output = True
             await asyncio.wait([snapshot])
             if warning := snapshot.result():
                 await output.add_warning(warning)

@@ -501,7 +501,7 @@ class EgressServer:
         slot.move((SERVICES, service.id))
         specification = service.specification
         if destination in (EGRESS_USE, DNS_DESTINATION):
-            await self._serve_internet(service.id, destination, workload, slot)
+            await self._serve_internet(service.id, found[0], destination, workload, slot)
         elif destination == OIDC_DESTINATION and specification.oidc_redirects:
             await pump(workload, self._open_oidc(service.id), slot=slot)
         elif destination == SELF_DESTINATION:
@@ -515,7 +515,7 @@ class EgressServer:
             )
 
     async def _serve_internet(
-        self, service: ServiceId, destination: str, workload: SocketStream, slot: PoolSlot
+        self, service: ServiceId, replica: ReplicaId, destination: str, workload: SocketStream, slot: PoolSlot
     ) -> None:
         """Serve a connection to the egress proxy or to the DNS resolver."""
         streams = (workload.reader, workload.writer)
@@ -529,7 +529,9 @@ class EgressServer:
             await serve_dns(*streams, self._own_hosts, threads, find_block)
         else:
             refused = () if self._core().contribution.port_25 is True else PORTS_REFUSED
-            await serve_egress(*streams, self._own_hosts(), threads, slot, refused, find_block())
+            ingest = self._volumes.get_ingest(service, replica)
+            wait = ingest.wait_for_egress if ingest else None
+            await serve_egress(*streams, self._own_hosts(), threads, slot, refused, find_block(), wait)
 
     def _find_block_reason(self, service: ServiceId) -> EgressBlock | None:
         """Return why a service may not use the Internet on this node, or None."""

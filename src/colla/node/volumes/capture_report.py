@@ -11,7 +11,8 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.own_login import lacks_setup_marker, warn_about_setup
-from colla.model.service import SignedSpecification, Specification
+from colla.model.service import Service, SignedSpecification, Specification
+from colla.model.service_settings import get_reads
 from colla.model.volume_layout import VolumeLayout
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
@@ -45,6 +46,23 @@ def check_setup(name: str, specification: SignedSpecification, report: SnapshotR
     """Return a warning if the app `name` is `ready`, but the report shows that its copy keeps it closed."""
     is_closed = report.setup_marker is not None and lacks_setup_marker(specification, report.setup_marker)
     return [warn_about_setup(name)] if is_closed else []
+
+
+def check_waits(name: str, service: Service, primary: str, report: SnapshotResponse) -> list[Finding]:
+    """Return an explanation if the output of the service `name` has recently waited long on `primary`."""
+    if not report.longest_wait_s:
+        return []
+    text = (
+        f"{name}: in the last ten minutes, a response or a call has waited for {report.longest_wait_s} s "
+        "until the app's earlier writes were replicated."
+    )
+    hint = (
+        f"A large write must cross the uplink of {primary} first, so that a failover cannot undo what a "
+        f"client has seen. `colla volume inspect {name}` shows how far the standbys are behind."
+    )
+    if get_reads(service) != "relaxed":
+        hint += ' If no GET of the app confirms a write, `reads = "relaxed"` under [volume] lets pages pass.'
+    return [warn_about_service(name, kinds.OUTPUT_HELD, text, hint=hint)]
 
 
 def check_capture(name: str, specification: Specification, report: SnapshotResponse) -> list[Finding]:

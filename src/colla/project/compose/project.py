@@ -56,7 +56,7 @@ from colla.model.service import (
     secret_placeholder,
 )
 from colla.model.service_ports import is_for_audience, list_extra_ports
-from colla.model.service_settings import ENV_PREFIX
+from colla.model.service_settings import DEFAULT_READS, ENV_PREFIX
 from colla.model.volume_layout import volume_name
 from colla.project import engine
 from colla.project.compose.bind_directories import has_entries, is_scratch_file
@@ -393,7 +393,7 @@ class _ProjectReader:
             volume_replicas or None,
             (*self.inputs.exclude, *as_texts(extension.get("volume.exclude"))),
             bytes_max or None,
-            as_text(extension.get("volume.reads")) or "relaxed",
+            as_text(extension.get("volume.reads")) or DEFAULT_READS,
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
             self.inputs.only_grows or parse_bool(extension.get("volume.only_grows")),

@@ -81,7 +81,7 @@ def overwrite(path: Path, size_bytes: int) -> int:
 @MOUNTED
 async def test_writes_fail_but_reads_and_deletions_pass(service: Service, who: slice) -> None:
     server, hosts = service
-    server.is_relaxed = False
+    server.reads = "strict"
     await server.request("POST", server.write("index", 100))
     await contribute(server, hosts[who], 8 * MIB)
     content = (server.data / "old").read_bytes()

@@ -86,13 +86,23 @@ async def test_exhausted_reserve_serves_reads_and_acknowledges_nothing_until_it_
     assert (await server.request("GET")).startswith("200")
     refusal = await server.request("POST", server.write("note", 10))
     assert refusal.startswith("507") and "was refused" in refusal and not (server.data / "note").exists()
-    server.is_relaxed = False
+    server.reads = "strict"
     assert (await server.request("GET")).startswith("507")
     unsaved = await server.request("DELETE", (server.data / "a").unlink)
     assert unsaved.startswith("507") and "not saved" in unsaved
     assert (await server.request("DELETE", (server.data / "b").unlink)).startswith("200")
     assert (await server.request("POST", server.write("note", 10))).startswith("200")
     assert await server.list_replicated() == {b"note"}
+
+
+async def test_committed_reads_show_a_full_volume_but_confirm_no_write_that_fills_it(
+    server: FileServer,
+) -> None:
+    server.reads = "committed"
+    unsaved = await server.request("GET", server.write("film", 3 * SIZE_BYTES))
+    assert unsaved.startswith("507") and "not saved" in unsaved
+    assert (await server.request("GET")).startswith("200")
+    assert (await server.request("DELETE", (server.data / "film").unlink)).startswith("200")
 
 
 async def test_resize_reaches_the_running_sidecar_and_its_environment(server: FileServer) -> None:

@@ -43,6 +43,7 @@ class LaggingService:
         self.ingest = primary.data.get_ingest(SERVICE, sidecar.replica)
         self.exchanges: list[Exchange] = []
         self.is_lagging = False
+        self.reads = "relaxed"
 
     async def request(self, data: bytes = GET) -> Exchange:
         exchange = Exchange()
@@ -52,7 +53,7 @@ class LaggingService:
             return OutputGateStream(ours, wait, self.ingest.find_gate_blocker)
 
         transfer = self.primary.data.get_chunk_transfer(SERVICE)
-        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: True)
+        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads)
         exchange.client = IdentityProxyStream(
             await policy.connect(), lambda head: head, policy.connect, policy.prepare
         )
@@ -151,6 +152,46 @@ async def test_answer_that_reaches_the_gate_before_the_lag_shows_is_held(service
 async def test_of_the_responses_that_began_before_the_lag_only_downloads_go_on(
     service: LaggingService, start: bytes, rest: bytes, is_held: bool
 ) -> None:
+    exchange = await service.request()
+    await service.is_held(exchange, start)
+    await service.begin_lag()
+    assert await service.is_held(exchange, rest) == is_held
+
+
+@pytest.mark.parametrize(
+    ("request_head", "response"),
+    [
+        (GET, STORED),
+        (b"GET /confirm HTTP/1.1\r\nSec-Fetch-Dest: document\r\n\r\n", STORED),
+        (b"HEAD / HTTP/1.1\r\n\r\n", b"HTTP/1.1 204 No Content\r\n\r\n"),
+        (GET, b"HTTP/1.1 200 OK\r\nContent-Length: 999999\r\n\r\nstored"),
+        (GET, CHUNKED + b"Content-Disposition: attachment\r\n\r\n" + EVENT),
+    ],
+    ids=["poll", "confirmation link", "HEAD", "download", "attachment"],
+)
+async def test_every_head_of_a_committed_read_is_held(
+    service: LaggingService, request_head: bytes, response: bytes
+) -> None:
+    service.reads = "committed"
+    await service.begin_lag()
+    assert await service.is_held(await service.request(request_head), response)
+
+
+@pytest.mark.parametrize(
+    ("start", "rest", "is_held"),
+    [
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 999999\r\n\r\n", b"content", False),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", b"stored", True),
+        (CHUNKED + b"Content-Disposition: attachment\r\n\r\n", EVENT, True),
+        (CHUNKED + b"\r\n" + BLOCK, EVENT, True),
+        (b"HTTP/1.1 200 OK\r\n\r\n" + BLOCK, b"", True),
+    ],
+    ids=["known length", "short answer", "chunked attachment", "long report", "close as the answer"],
+)
+async def test_of_committed_reads_only_a_download_of_known_length_goes_on(
+    service: LaggingService, start: bytes, rest: bytes, is_held: bool
+) -> None:
+    service.reads = "committed"
     exchange = await service.request()
     await service.is_held(exchange, start)
     await service.begin_lag()

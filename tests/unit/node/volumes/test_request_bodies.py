@@ -106,7 +106,7 @@ class ProxiedProgram:
             return OutputGateStream(ours, wait, self.ingest.find_gate_blocker)
 
         transfer = self.host.data.get_chunk_transfer(SERVICE)
-        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads == "relaxed")
+        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads)
         prepare = partial(policy.prepare, is_anonymous=self.is_anonymous)
         client = IdentityProxyStream(await policy.connect(), lambda head: head, policy.connect, prepare)
         await client.write(f"{head}\r\n\r\n".encode() + body)
@@ -406,6 +406,7 @@ async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> 
     [
         ("GET / HTTP/1.1", "relaxed", len(FILM), True, True),
         ("HEAD / HTTP/1.1", "relaxed", len(FILM), True, True),
+        ("GET / HTTP/1.1", "committed", len(FILM), True, False),
         ("GET / HTTP/1.1", "strict", len(FILM), True, False),
         ("GET / HTTP/1.1", "relaxed", 9000, True, False),
         ("GET / HTTP/1.1", "relaxed", len(FILM), False, False),

@@ -37,6 +37,12 @@ from colla.volume_format.rows import SETUP_INODE
 
 GATE_CLOSED_S_MAX = 15
 """How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
+STARTING_HOLD_S_MAX = 2.0
+"""How long a starting program's output to the Internet waits, so that replication cannot stop a start."""
+LONG_WAIT_S = 2.0
+"""`colla why` explains a wait at the output gate from this length on."""
+LONG_WAIT_KEPT_S = 600.0
+"""How long after such a wait it still does."""
 NOTICE_INTERVAL_S = 60.0
 NODES_FULL_TEXT = "the nodes that store the volume have no space for the service's latest writes"
 GATE_POLL_S = 0.25
@@ -62,6 +68,8 @@ class ChangeIngest:
         self.trial = trial
         self.is_withholding = trial is not None
         """Whether the session completes barriers without committing the writes, because of the trial."""
+        self.is_starting = trial is None
+        """Whether the program has not been ready yet. One on trial is ready when that is committed."""
         self.setup_marker: bytes | None = None
         """The set-up marker of the data that the program has, or None until its first session."""
         self.pending_setup_marker = b""
@@ -89,6 +97,8 @@ class ChangeIngest:
         self._startup_barrier = 0
         self._acknowledged_transaction = volume_replica.latest.position.number
         self._last_notice_s = float("-inf")
+        self._long_wait_s = 0.0
+        self._long_wait_ended_s = -math.inf
 
     @property
     def superseded(self) -> bool:
@@ -118,6 +128,7 @@ class ChangeIngest:
         These startup writes are excluded from that count. Nothing happens if a response has already requested
         a capture.
         """
+        self.is_starting = False
         self.liveness.expects_heartbeats = True
         self.write_limit.close_reserve(self)
         if not self.barriers.requested:
@@ -210,6 +221,44 @@ class ChangeIngest:
             if self.trial:
                 raise CollaError("volume_unavailable", "the new version did not pass its release")
 
+    async def wait_for_egress(self) -> None:
+        """Wait until what the program has sent to the Internet may leave.
+
+        A program may need the Internet in order to start. The output of a release command, and of a version
+        on trial that has yet to pass its health check, therefore leaves at once, because their writes are not
+        replicated until then. That of any other starting program waits at most `STARTING_HOLD_S_MAX`.
+
+        Raises:
+            CollaError: `volume_unavailable`, as in `wait_replicated`. The output must not be sent.
+        """
+        if self.trial is not None and not self.trial.holds_output:
+            return
+        if self.is_starting:
+            with contextlib.suppress(TimeoutError, VolumeOverLimitError):
+                async with asyncio.timeout(STARTING_HOLD_S_MAX):
+                    await self.wait_for_release()
+                return
+            if self.is_starting:
+                return
+        await self.wait_for_trial()
+        await self.wait_for_release()
+
+    @property
+    def longest_wait_s(self) -> float:
+        """The longest that output has recently waited at the gate or is waiting, or 0 if that is short."""
+        now_s = self.volume_replica.context.boot_s()
+        is_recent = now_s - self._long_wait_ended_s < LONG_WAIT_KEPT_S
+        wait_s = max(now_s - self.barriers.ledger.oldest_since_s, self._long_wait_s if is_recent else 0.0)
+        return wait_s if wait_s >= LONG_WAIT_S else 0.0
+
+    def _note_wait(self, since_s: float) -> None:
+        now_s = self.volume_replica.context.boot_s()
+        wait_s = now_s - since_s
+        is_outdated = now_s - self._long_wait_ended_s >= LONG_WAIT_KEPT_S / 2
+        if wait_s >= LONG_WAIT_S and (wait_s > self._long_wait_s or is_outdated):
+            self._long_wait_s = wait_s
+            self._long_wait_ended_s = now_s
+
     def find_gate_blocker(self) -> VolumeBlocker | None:
         """Return why the running program must not get requests or send responses now, or None if it may.
 
@@ -267,7 +316,10 @@ class ChangeIngest:
         """
         volume_replica = self.volume_replica
         with self.barriers.ledger.hold(volume_replica.context.boot_s()) as output:
-            await self.wait_replicated(exempt_before_s=exempt_before_s)
+            try:
+                await self.wait_replicated(exempt_before_s=exempt_before_s)
+            finally:
+                self._note_wait(output.since_s)
         with volume_replica.halt_on_violation():
             synced = volume_replica.synced.position
             invariants.check_release(

@@ -59,7 +59,7 @@ class VolumeTrial:
 
     Attributes:
         has_files: Whether an earlier program of the trial has left its changes for the next one.
-        holds_output: Whether the program's output to other services waits until the trial is committed.
+        holds_output: Whether the program's calls to other services and the Internet wait for the commit.
         marker: The marker to store with the changes. While it is None, they are not committed.
         mount_state: The state of the store when a program with a mount had exited and all of it was stored.
     """

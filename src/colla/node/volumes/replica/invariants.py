@@ -7,6 +7,7 @@ Each check raises `VolumeInvariantError`, and runs inside `VolumeReplica.halt_on
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -59,6 +60,11 @@ class ReleaseLedger:
         self.sent_barrier = 0
         self._final_transaction: int | None = None
         self._held: set[HeldOutput] = set()
+
+    @property
+    def oldest_since_s(self) -> float:
+        """When the output that has been held for longest was produced, or infinity if none is held."""
+        return min((output.since_s for output in self._held), default=math.inf)
 
     @contextlib.contextmanager
     def hold(self, boot_s: float) -> Iterator[HeldOutput]:

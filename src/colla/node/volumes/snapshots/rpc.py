@@ -258,6 +258,8 @@ class SnapshotResponse(msgspec.Struct, frozen=True):
     """For `faults`, the first files that are damaged only in snapshots."""
     setup_marker: SetupMarker | None = None
     """For `capture` and an app with its own login, the marker of this copy, or b"" if it has none."""
+    longest_wait_s: int = 0
+    """For `capture`, how long the program's output has recently had to wait, or 0 if that was short."""
 
 
 MANAGE_VOLUME: Final = RpcMethod(

@@ -313,7 +313,13 @@ class SnapshotService:
             return SnapshotResponse(setup_marker=marker)
         code = report.code if report.error else ""
         return SnapshotResponse(
-            report.mode, report.reason, report.error, ingest.sidecar_bytes_max, code, setup_marker=marker
+            report.mode,
+            report.reason,
+            report.error,
+            ingest.sidecar_bytes_max,
+            code,
+            setup_marker=marker,
+            longest_wait_s=round(ingest.longest_wait_s),
         )
 
     async def _find_setup_marker(self, service: Service) -> bytes | None:

@@ -43,6 +43,7 @@ from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
 from colla.http.head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
+from colla.model.service import VolumeReads
 from colla.node.volumes.ingest.change_ingest import (
     GATE_POLL_S,
     NODES_FULL_TEXT,
@@ -168,7 +169,7 @@ class VolumeRequestPolicy:
     Args:
         connect: Opens a connection to the replica. It takes the function with which the connection's output
             gate waits for replication.
-        has_relaxed_reads: Returns whether the service has `reads = "relaxed"`.
+        get_reads: Returns the service's setting `reads`.
         gateway: The id of the node that forwards the requests.
     """
 
@@ -177,13 +178,13 @@ class VolumeRequestPolicy:
         ingest: ChangeIngest,
         transfer: ChunkTransfer,
         connect: Callable[[ReplicationWaiter], Awaitable[ByteStream]],
-        has_relaxed_reads: Callable[[], bool],
+        get_reads: Callable[[], VolumeReads],
         gateway: bytes = b"",
     ) -> None:
         self._ingest = ingest
         self._transfer = transfer
         self._connect = connect
-        self._has_relaxed_reads = has_relaxed_reads
+        self._get_reads = get_reads
         self._gateway = gateway
         self._relaxed_read: RelaxedRead | None = None
         self._is_small_write = False
@@ -235,10 +236,15 @@ class VolumeRequestPolicy:
 
         Raises:
             RequestRejectedError: 507 if the body does not fit into the volume, or if the volume is over its
-                limit and the request is neither a relaxed read nor a DELETE.
+                limit and the request is neither a DELETE nor a read that the setting `reads` exempts.
         """
         is_read = request.method in ("GET", "HEAD") and request.length == 0 and not request.upgrade
-        self._relaxed_read = RelaxedRead(request) if is_read and self._has_relaxed_reads() else None
+        reads = self._get_reads() if is_read else "strict"
+        self._relaxed_read = (
+            None
+            if reads == "strict"
+            else RelaxedRead(request, reads, is_over_limit=self._ingest.is_over_limit)
+        )
         self._is_small_write = False
         self._unprepared = None if request.method in SAFE_METHODS else request
         if self._stream is not None:
