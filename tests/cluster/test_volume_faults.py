@@ -242,13 +242,17 @@ async def test_stale_node_returning_first_waits_for_newer_data(
         await fail_power(primary, other)
         await behind.up()
         await wait_for_503(
-            cluster, behind, "no quorum" if consistency == "consistent" else "which may have newer data"
+            cluster, behind, "no quorum" if consistency == "consistent" else "off or out of reach"
         )
         await other.up()
+        if consistency == "available":  # The primary may have acknowledged writes that neither has.
+            await wait_for_503(cluster, behind, f"off or out of reach ({primary.name})")
+            await primary.up()
         began_s = time.monotonic()
         assert not await cluster.find_lost_notes(behind)
-        print(f"it answers {time.monotonic() - began_s:.1f} s after the second one is back")
-        await primary.up()
+        print(f"it answers {time.monotonic() - began_s:.1f} s after enough nodes are back")
+        if consistency == "consistent":
+            await primary.up()
 
 
 @both_modes
