@@ -21,7 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.record import TOPIC_CATALOG, sign_record
 from colla.model.service import SecretText
-from colla.node.api import volumes
+from colla.node.api import archives, volumes
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.held import ServiceDefinitions
 from colla.node.volumes.snapshots.newer_settings import record_newer_settings
@@ -129,7 +129,9 @@ async def test_an_old_node_restores_and_copies_nothing_that_is_too_new(wiki: Wik
     # This node cannot tell what the restore would have to change.
     await expect_upgrade(wiki.plan(earlier.id))
     await expect_upgrade(volumes._clone_volume(wiki.make_call(VolumeCloneRequest())))
-    await expect_upgrade(volumes._export_volume(wiki.make_call(VolumeExportRequest(str(tmp_path / "a.tar")))))
+    await expect_upgrade(
+        archives._export_volume(wiki.make_call(VolumeExportRequest(str(tmp_path / "a.tar"))))
+    )
     await wiki.anna.snapshots.load_definition(wiki.anna.host.node, earlier)
 
 

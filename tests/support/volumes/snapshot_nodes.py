@@ -48,6 +48,7 @@ class SnapshotNode:
         self.host = host
         self.core = host.core
         self.storage = storage
+        self.directory = storage.directory.parent
         storage.node = host.node
         storage.hosts[host.node] = storage
         self.follow_catalog()

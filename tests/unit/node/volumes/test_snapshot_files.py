@@ -19,7 +19,7 @@ from colla.api.paths import VOLUMES_NAME
 from colla.api.snapshots import SnapshotExportRequest, SnapshotFilesQuery
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileEntry, PageWrite, PathDeletion, encode
 from colla.model.errors import CollaError
-from colla.node.api import snapshot_files
+from colla.node.api import archives, snapshot_files
 from colla.node.dashboard.downloads import send_snapshot
 from colla.node.volumes.snapshots.archived import ArchivedHistory
 from colla.node.volumes.snapshots.files import check_page
@@ -66,7 +66,7 @@ class Album:
 
     async def export(self, path: str, target):
         request = SnapshotExportRequest(path=path, target=str(target), **self.source)
-        await snapshot_files._export(self.wiki.make_call(request, self.snapshot))
+        await archives._export_snapshot(self.wiki.make_call(request, self.snapshot))
         return target
 
     async def download(self, path: str) -> bytes:
