@@ -119,6 +119,17 @@ async def test_a_node_that_no_longer_contributes_lets_them_expire(tmp_path: Path
     assert not node.kept.programs
 
 
+async def test_a_node_that_may_no_longer_run_the_service_lets_them_expire(tmp_path: Path) -> None:
+    node = StoringNode(tmp_path)
+    await node.start()
+    node.deploy()
+    node.is_allowed = False
+    await node.wait(WEEK_S - 1)
+    assert node.kept.programs == {SPECIFICATION.object}
+    await node.wait(1)
+    assert not node.kept.programs
+
+
 async def test_a_file_of_a_newer_colla_is_left_alone(tmp_path: Path) -> None:
     newer = b"\x81\xaeformat_version\x7f"
     (tmp_path / BLOG.hex()).write_bytes(newer)

@@ -103,13 +103,13 @@ def test_narrowing_and_a_transfer_hand_the_files_over_before_they_are_deleted(gr
     owner = group[1]
     diary = deploy(group, owner, "diary", AllowedNodes())
     group.run(20.0)
-    friend, heir = [host for host in group.hosts if host not in (owner, *list_holders(group))][:2]
+    friend, receiver = [host for host in group.hosts if host not in (owner, *list_holders(group))][:2]
     group.call(owner, SetAllowedNodes(diary, only(group, friend)))
     group.run_until(lambda: set(list_holders(group)) == {owner, friend}, 60.0, "only allowed nodes have them")
-    group.transfer(diary, owner, heir)
-    group.run_until(lambda: set(list_holders(group)) == {heir, friend}, 60.0, "they follow the owner")
+    group.transfer(diary, owner, receiver)
+    group.run_until(lambda: set(list_holders(group)) == {receiver, friend}, 60.0, "they follow the owner")
     group.crash(friend)
-    group.run_until(lambda: group.get_serving_hosts(diary) == [heir], 60.0, "the new owner's node serves")
+    group.run_until(lambda: group.get_serving_hosts(diary) == [receiver], 60.0, "the new owner's node serves")
 
 
 def test_an_excluded_node_keeps_the_last_copy_until_an_allowed_node_has_it(group: SimGroup) -> None:
