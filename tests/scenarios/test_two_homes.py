@@ -109,7 +109,8 @@ def test_laptop_behind_the_failed_line_neither_stands_in_for_the_other_home_nor_
 def test_two_failures_in_turn_lose_nothing(failed: int, first: HomeFault, second: HomeFault) -> None:
     homes = Homes(1)
     group = homes.group
-    behind, ahead = group[failed], group[1 - failed]
+    behind = group[failed]
+    ahead = group[1 - failed]
     end_first = homes.begin_fault(first, behind)
     group.run(FAILOVER_S)
     assert homes.list_writers(5.0) == [ahead]

@@ -7,6 +7,7 @@ See docs/explanation/primary-election.md.
 - `branches`: comparing diverged histories, and choosing the one that survives.
 - `placement`: choosing the nodes that store and vote on a volume.
 - `narrowing`: moving a volume onto the nodes that stay allowed.
+- `contribution`: whether a volume fits into what this node's owner contributes.
 - `voter`: the local volume replica, its promises, and replication from the primary.
 - `rivals`: the nodes that might serve an `available` volume alone, and the relays that decide which does.
 - `election`: how a node becomes primary.

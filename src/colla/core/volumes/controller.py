@@ -66,6 +66,7 @@ from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import invariants, placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot, is_authentic_message
+from colla.core.volumes.contribution import find_storage_refusal
 from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -535,24 +536,19 @@ class VolumeController:
         me = self._context.me
         if self.primary_state is not None:
             return not self._keeps_program
-        if configuration is None or me not in configuration.voting or self.hosted_service() is None:
+        service = self.hosted_service()
+        if configuration is None or me not in configuration.voting or service is None:
             return False
         if configuration.ballot.node == me:
             # This node has stepped down as a voter, so its successor may need its vote to be elected.
             return self._successor is not None and self._context.presence.is_present(self._successor)
-        if configuration.required_disks > 1 and not self._has_spare_node(configuration):
+        if configuration.required_disks > 1 and not placement.has_spare_node(
+            self._context, service, configuration
+        ):
             return False  # This node keeps its vote, because no other can take it.
         return not self.voter.has_primary_stepped_down and self._context.presence.is_present(
             configuration.ballot.node
         )
-
-    def _has_spare_node(self, configuration: VolumeConfiguration) -> bool:
-        service = self.hosted_service()
-        candidates = placement.online_candidates(self._context, service) if service else []
-        kept = (configuration.previous or configuration.voter_set).voters
-        if self._context.own.stable and len(kept) >= placement.CONSISTENT_VOTERS_MIN:
-            candidates = [candidate for candidate in candidates if candidate.stable]
-        return any(candidate.willing and candidate.node not in kept for candidate in candidates)
 
     # The work of every role.
 
@@ -1252,10 +1248,8 @@ class VolumeSubsystem:
         managed_bytes = sum(
             controller.voter.contents.charged_bytes for controller in self.controllers.values()
         )
-        return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
-
-    def _list_removed_volumes(self) -> list[SnapshotUsage]:
-        return [usage for usage in self.snapshot_usages if usage.service not in self.controllers]
+        removed = (usage for usage in self.snapshot_usages if usage.service not in self.controllers)
+        return managed_bytes + sum(usage.disk_bytes for usage in removed)
 
     @handles(SnapshotsMeasured)
     def on_snapshots_measured(self, volumes: tuple[SnapshotUsage, ...], now: Instant) -> None:
@@ -1270,48 +1264,12 @@ class VolumeSubsystem:
         disk space or the member's share of it would be exceeded. `as_voter` asks for a voter that awaits its
         replacement, for which a drain or a shutdown is no reason.
         """
-        context = self._context
-        contribution = self._context.own.contribution
         if self._context.own.leaving and not as_voter:
             return LEAVING
-        me = placement.describe_candidate(context, service, context.me)
-        if me is None or not me.stores_as_voter:
-            if contribution.paused:
-                return VolumeBlocker("paused")
-            return VolumeBlocker("not_contributed")
-        if not (me.willing or as_voter):
-            return VolumeBlocker("draining")
-        taken = {
-            service_id: controller.voter.contents.charged_bytes
-            for service_id, controller in self.controllers.items()
-        }
-        taken[service.id] = max(taken.get(service.id, 0), size_bytes)
-        removed = self._list_removed_volumes()
-        removed_bytes = sum(usage.disk_bytes for usage in removed)
-        cause = ", counting snapshots" if self.snapshot_usages else ""
-        if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
-            return VolumeBlocker("over_quota", f"not enough contributed disk space is free{cause}")
-        share = contribution.share
-        quota_member = context.quota_member(
-            context.find_share_holder(service.id, service.specification.owner)
+        charged = {key: local.voter.contents.charged_bytes for key, local in self.controllers.items()}
+        return find_storage_refusal(
+            self._context, service, size_bytes, charged, self.snapshot_usages, self._objects_bytes, as_voter
         )
-        if share is not None and quota_member is not None:
-            known = filter(None, map(context.catalog.service, taken))
-            charges = [
-                (context.find_share_holder(hosted.id, hosted.specification.owner), taken[hosted.id])
-                for hosted in known
-            ]
-            charges += [(usage.creator, usage.disk_bytes) for usage in removed]
-            charges += [(usage.creator, usage.program_bytes) for usage in self.snapshot_usages]
-            charged_bytes = sum(
-                size for creator, size in charges if context.quota_member(creator) == quota_member
-            )
-            if charged_bytes > share.disk_bytes:
-                percent = contribution.share_percent
-                return VolumeBlocker(
-                    "over_quota", f"it exceeds one member's share ({percent}%) of this node's disk{cause}"
-                )
-        return None
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> VolumeBlocker | None:
         """Return why a service with a volume should not be started on this node now, or None if it may be.

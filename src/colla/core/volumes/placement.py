@@ -198,6 +198,15 @@ def online_candidates(context: Context, service: Service) -> list[VolumeCandidat
     return [candidate for candidate in candidates if candidate]
 
 
+def has_spare_node(context: Context, service: Service, configuration: VolumeConfiguration) -> bool:
+    """Return whether an online node could take this node's vote."""
+    candidates = online_candidates(context, service)
+    kept = (configuration.previous or configuration.voter_set).voters
+    if context.own.stable and len(kept) >= CONSISTENT_VOTERS_MIN:
+        candidates = [candidate for candidate in candidates if candidate.stable]
+    return any(candidate.willing and candidate.node not in kept for candidate in candidates)
+
+
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
     """Choose the most suitable node to create a new volume, however many primaries it already has.
 
