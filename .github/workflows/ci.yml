@@ -52,7 +52,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # The part `upgrades` starts from the newest release tag.
+          fetch-depth: 0 # The part `upgrades` builds earlier commits.
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*' # The container's user does not own the checkout.
       - run: .ci/nightly ${{ matrix.part }}

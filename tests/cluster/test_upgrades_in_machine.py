@@ -1,7 +1,6 @@
 """An ordinary user without Python installs a release in a virtual machine, founds a group, and upgrades it.
 
-The group starts with the newest release tag, or with this checkout if there is none. All upgrades lead to
-builds of this checkout.
+The group starts with the last release. All upgrades lead to builds of this checkout.
 
 The tests share one machine and run in the order of this file, because a boot takes a minute.
 """
@@ -98,7 +97,7 @@ def write_release(
 
 async def install_wiki_in_three_commands(group: MachineGroup) -> None:
     """Let Ben install a local copy of the release, accept every default, and edit the wiki."""
-    first = await asyncio.to_thread(build_released_bundle, group.base / "released") or group.bundle
+    first = await asyncio.to_thread(build_released_bundle)
     await asyncio.to_thread(
         write_release, group, first, group.base / "copy", read_bundle_header(first).version
     )

@@ -57,10 +57,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/conformance/environments/test_docker.py",
     ),
     "machine": ("tests/cluster/test_machine.py",),
+    "machine-upgrades": ("tests/cluster/test_upgrades_in_machine.py",),
     "host-setup": ("tests/cluster/test_minimal_machine.py", "tests/cluster/test_missing_tools.py"),
     "upgrades": (
         "tests/cluster/test_upgrades.py",
-        "tests/cluster/test_upgrades_in_machine.py",
+        "tests/cluster/test_released_versions.py",
         "tests/unit/node/test_release_download.py",
     ),
     "next-release": ("tests/cluster/test_next_release.py",),

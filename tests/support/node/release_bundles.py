@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import io
+import os
 import re
 import subprocess
 import sys
 import tarfile
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -22,6 +24,9 @@ from colla.volume_format.rows import STORE_VERSION
 from support.cluster.real_nodes import RealNode
 
 ROOT = Path(__file__).parents[3]
+LAST_RELEASE = (ROOT / "tests/golden/last-release.txt").read_text().strip()
+"""The commit of the last release."""
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "colla-tests" / "releases"
 SourceEdit = tuple[str, str, str]
 """A file of the package, a text in it, and the replacement for that text."""
 
@@ -55,18 +60,17 @@ CONVERTS_AND_CRASHES = (
 )
 
 
-def build_released_bundle(directory: Path) -> Path | None:
-    """Build the bundle of the newest release tag before the checkout's commit, with that tag's own tools.
-
-    Returns:
-        The bundle in the new `directory`, or None if there has been no release.
-    """
-    command = ["git", "tag", "--list", "v[0-9]*", "--sort=-v:refname", "--merged=HEAD", "--no-contains=HEAD"]
-    if not (tags := subprocess.check_output(command, cwd=ROOT, text=True).split()):
-        return None
-    subprocess.run(["git", "clone", "--quiet", "--branch", tags[0], ROOT, directory], check=True)
-    subprocess.run(["make", "bundle", "ARGS=dist/released.sh"], cwd=directory, check=True)
-    return directory / "dist/released.sh"
+def build_released_bundle(commit: str = LAST_RELEASE) -> Path:
+    """Return the bundle of an earlier commit, which that commit's own tools build unless it is cached."""
+    cached = CACHE / f"{commit}.sh"
+    if not cached.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as checkout:
+            subprocess.run(["git", "clone", "--quiet", "--no-checkout", ROOT, checkout], check=True)
+            subprocess.run(["git", "checkout", "--quiet", commit], cwd=checkout, check=True)
+            subprocess.run(["make", "bundle", "ARGS=dist/released.sh"], cwd=checkout, check=True)
+            Path(checkout, "dist/released.sh").rename(cached)
+    return cached
 
 
 def use_account(node: RealNode, home: Path, bundle: Path | None) -> Installation:
