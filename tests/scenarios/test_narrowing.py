@@ -30,7 +30,9 @@ class NarrowedWiki(SimulatedWiki):
 
     def list_voting(self) -> set[SimHost]:
         replicas = self.status(self.group[0]).replicas
-        return {self.group.get_host(one.node) for one in replicas if one.role in ("voter", "witness")}
+        return {
+            self.group.get_host(replica.node) for replica in replicas if replica.role in ("voter", "witness")
+        }
 
 
 @pytest.mark.parametrize(

@@ -401,6 +401,17 @@ async def rename(
     report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
+GrantOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--grant",
+        metavar="NAME",
+        help="Agree that its volume moves to fewer nodes (`narrow`), or keeps one copy without a backup "
+        "(`one-copy`). Repeatable.",
+    ),
+]
+
+
 async def configure_service(
     context: CommandContext,
     service: ServiceArgument,
@@ -441,15 +452,7 @@ async def configure_service(
             "`setup`: keep them and the public out for now.",
         ),
     ] = None,
-    grant: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--grant",
-            metavar="NAME",
-            help="Agree that its volume moves to fewer nodes (`narrow`), or keeps one copy without a backup "
-            "(`one-copy`). Repeatable.",
-        ),
-    ] = None,
+    grant: GrantOption = None,
     yes: YesOption = False,
 ) -> None:
     """Set the audience, the login, the owner, the delegates or the preferred node of a service.

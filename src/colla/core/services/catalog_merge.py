@@ -265,12 +265,7 @@ def merge_service(
         origin=_merge_origin(records),
         confines_files=allowed_nodes.confines_files,
         preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
-        origins=msgspec.structs.replace(
-            body.origins,
-            replicas=decode_replicas(replicas[0].body).origin if replicas else "",
-            runs_on=allowed_nodes.origin,
-            secrets=by_command,
-        ),
+        origins=_merge_origins(body, replicas, allowed_nodes, by_command),
         release=msgspec.structs.replace(release, version=release.version + (revisions if release.id else 0)),
     )
     in_effect = _list_in_effect(records, release, secret_keys)
@@ -280,6 +275,13 @@ def merge_service(
     return MergedService(
         merged, claimed, body.nonce, version, allowed_nodes, records, names, secret_authors, in_effect
     )
+
+
+def _merge_origins(
+    body: SpecificationBody, replicas: Sequence[Record], allowed: AllowedNodesBody, secrets: tuple[str, ...]
+) -> SettingOrigins:
+    origin = decode_replicas(replicas[0].body).origin if replicas else ""
+    return msgspec.structs.replace(body.origins, replicas=origin, runs_on=allowed.origin, secrets=secrets)
 
 
 def _list_in_effect(

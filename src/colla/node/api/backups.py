@@ -539,6 +539,28 @@ def _apply_later_restrictions(
     return replace(saved, runs_on=runs_on), [warning]
 
 
+def _drop_unknown_nodes(
+    call: ApiContext, specification: SignedSpecification
+) -> tuple[SignedSpecification, list[Finding]]:
+    """Return `specification` with this member and only this group's nodes among its allowed ones."""
+    core = call.core
+    name = specification.name
+    warnings = []
+    if not (before := specification.runs_on).allows_any:
+        members = {member.id.hex() for member in core.membership.members()} & set(before.members)
+        nodes = {node.id.hex() for node in core.membership.nodes()} & set(before.nodes)
+        # An empty list would allow every node.
+        runs_on = AllowedNodes(
+            tuple(sorted({*members, core.context.require_member().hex()})), tuple(sorted(nodes))
+        )
+        specification = replace(specification, runs_on=runs_on)
+        if (len(members), len(nodes)) != (len(before.members), len(before.nodes)):
+            text = "The members and nodes that were allowed to run it are not all in this group."
+            hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
+            warnings.append(warn_about_service(name, kinds.ALLOWED_NODES_CHANGED, text, hint=hint))
+    return specification, warnings
+
+
 def adapt_specification(
     call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int, *, succeeds: bool = False
 ) -> tuple[SignedSpecification, list[Finding]]:
@@ -554,18 +576,8 @@ def adapt_specification(
     is_own = original is not None and original.owner == core.context.require_member()
     if original and is_own:
         specification, warnings = _apply_later_restrictions(specification, original)
-    if not (before := specification.runs_on).allows_any:
-        members = {member.id.hex() for member in core.membership.members()} & set(before.members)
-        nodes = {node.id.hex() for node in core.membership.nodes()} & set(before.nodes)
-        # An empty list would allow every node.
-        runs_on = AllowedNodes(
-            tuple(sorted({*members, core.context.require_member().hex()})), tuple(sorted(nodes))
-        )
-        specification = replace(specification, runs_on=runs_on)
-        if (len(members), len(nodes)) != (len(before.members), len(before.nodes)):
-            text = "The members and nodes that were allowed to run it are not all in this group."
-            hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
-            warnings.append(warn_about_service(name, kinds.ALLOWED_NODES_CHANGED, text, hint=hint))
+    specification, unknown_nodes = _drop_unknown_nodes(call, specification)
+    warnings += unknown_nodes
     known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
     if original and is_own and original.specification.audience != manifest.specification.audience:
         # The earlier audience may include someone whom the owner has excluded, and the current one a thief.

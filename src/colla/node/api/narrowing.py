@@ -296,10 +296,15 @@ async def _move_volume(call: ApiContext, service: Service, narrowing: Narrowing)
         }
         staying = [replica for replica in status.replicas if replica.node in receivers]
         if not _has_moved_votes(call, status, after, narrowing):
-            refusals = (f"{call.core.node_name(one.node)}: {one.trouble}" for one in staying if one.trouble)
+            refusals = (
+                f"{call.core.node_name(replica.node)}: {replica.trouble}"
+                for replica in staying
+                if replica.trouble
+            )
             failure = f"its copies and votes did not move ({next(refusals, status.trouble or 'timed out')})"
             is_copying = any(
-                one.role == "non_voter" and one.is_storing and not one.trouble for one in staying
+                replica.role == "non_voter" and replica.is_storing and not replica.trouble
+                for replica in staying
             )
             if is_copying:
                 limit_s = began_s + STALL_S + status.size_bytes / SLOWEST_BYTES_PER_S

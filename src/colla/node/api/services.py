@@ -923,7 +923,6 @@ async def _update_service(
         check_complete(existing)
     _check_generated_secrets(body, existing)
     written = ServiceWritten(existing.id, 1)
-    findings = list[Finding]()
     stored = {key: value.text for key, value in core.services.keyring.decrypt_all(existing.id)}
     unset = [secret.name for secret in existing.secrets if SECRET_PREFIX + secret.name in body.unset]
     values = {key: value for key, value in secrets.items() if stored.get(key) != value or key in unset}
@@ -935,13 +934,8 @@ async def _update_service(
     has_changes = settings != ServiceSettings.from_service(existing)
     after_failure = has_changes and await is_update_unstarted(call, existing)
     is_new_version = settings.specification != existing.specification
-    expected = existing
-    if existing.volume_replicas and nodes.has_steps:
-        _check_access_unchanged(call, existing)
-        findings += (await apply_node_change(call, existing, nodes))[1]
-        expected = with_allowed_nodes(existing, settings.specification.runs_on, settings.origins.runs_on)
-    else:
-        findings += await describe_node_change(call, existing, nodes)
+    expected, moved = await _prepare_nodes(call, existing, nodes)
+    findings = list(moved)
     # In a guarded release, the primary takes the snapshot once the old version has stopped.
     if existing.specification.volume and is_new_version and release != "run":
         findings += (await snapshot_before_change(call, existing, "update"))[1]
@@ -953,18 +947,8 @@ async def _update_service(
         _check_mounts_unchanged(body, core.catalog.service(existing.id), settings.specification)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
-        written = await call.submit(
-            UpdateService(
-                existing.id,
-                settings,
-                after_failure,
-                texts,
-                removed,
-                release,
-                secrets_by_command=False,
-                is_deploy=True,
-            )
-        )
+        update = UpdateService(existing.id, settings, after_failure, texts, removed, release)
+        written = await call.submit(msgspec.structs.replace(update, secrets_by_command=False, is_deploy=True))
     if not existing.volume_replicas:
         findings += await _back_up_new_volume(call, existing.id, nodes)
     changes = describe_changes(call, existing)
@@ -973,15 +957,7 @@ async def _update_service(
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", values="no -> yes"))
-    findings += list_name_conflicts(core, existing.id)
-    findings += warn_about_old_nodes(core.context, existing.id)
-    if (existing.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
-        findings.append(warn_about_setup(core.display_name(existing)))
-    findings += _check_size(call, existing.id, existing.specification.volume)
-    if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
-        findings += _check_audience(call, existing.id)
-    else:
-        findings += filter(None, [find_exposure(core, core.catalog.service(existing.id) or existing)])
+    findings += _check_update(call, existing, settings, changes)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
         findings.append(warn_about_service(core.display_name(existing), kinds.SETTINGS_KEPT, text))
@@ -992,6 +968,36 @@ async def _update_service(
         kept=kept,
         release=_get_release_id(call, written, release),
     )
+
+
+async def _prepare_nodes(
+    call: ApiContext, existing: Service, nodes: NodeChange
+) -> tuple[Service, tuple[Finding, ...]]:
+    """Move the volume if a deploy needs that. Return the service as that leaves it, and the warnings."""
+    if not (existing.volume_replicas and nodes.has_steps):
+        return existing, await describe_node_change(call, existing, nodes)
+    _check_access_unchanged(call, existing)
+    _, findings = await apply_node_change(call, existing, nodes)
+    after = nodes.after
+    return with_allowed_nodes(existing, after.specification.runs_on, after.origins.runs_on), findings
+
+
+def _check_update(
+    call: ApiContext, existing: Service, settings: ServiceSettings, changes: Sequence[SettingChange]
+) -> list[Finding]:
+    """Return the warnings about a service that a deploy has just changed from `existing`."""
+    core = call.core
+    findings = list[Finding]()
+    findings += list_name_conflicts(core, existing.id)
+    findings += warn_about_old_nodes(core.context, existing.id)
+    if (existing.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
+        findings.append(warn_about_setup(core.display_name(existing)))
+    findings += _check_size(call, existing.id, existing.specification.volume)
+    if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
+        findings += _check_audience(call, existing.id)
+    else:
+        findings += filter(None, [find_exposure(core, core.catalog.service(existing.id) or existing)])
+    return findings
 
 
 def _merge_volume_spec(

@@ -34,9 +34,9 @@ export function useAudienceChange(name, refresh) {
 }
 
 /** Repeats the audience of a service, so that its allowed nodes follow. */
-export function FollowAudienceButton({ service, refresh }) {
+export function FollowAudienceButton({ label, service, refresh }) {
   const [save, busy, notice] = useAudienceChange(service.name, refresh)
   if (session.readOnly) return null
   return html`<button type="button" aria-disabled=${busy} onClick=${() => save(service.audience)}>
-    ${busy ? texts.working : labels.followAudience}</button>${notice}`
+    ${busy ? texts.working : label}</button>${notice}`
 }

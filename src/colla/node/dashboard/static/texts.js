@@ -249,7 +249,6 @@ export const texts = {
     listReaders: names =>
       `${names.map(name => name === 'members' ? 'All members' : name).join(', ')} and administrators`,
     publicReaders: ', and anyone as far as the app shows it',
-    followAudience: 'Move it to the audience’s computers',
     consents: { narrows_nodes: 'Move it', one_copy: 'Keep only one copy' },
     secondCopy: 'For a second copy, add a member to the audience. Or save a recovery file first, and colla '
       + 'keeps an encrypted backup on another member’s computer.',

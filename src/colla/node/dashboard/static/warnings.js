@@ -91,6 +91,7 @@ const labels = {
   takeOwnership: 'Take ownership',
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
+  followAudience: 'Move it to the audience’s computers',
   keepNodes: 'Leave it where it is',
   confirmKeepNodes: service => `Let members outside the audience go on reading the data of ${service}?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
@@ -326,8 +327,8 @@ const SERVICE_BUTTONS = {
     ifAllowed(ask(labels.restrictNodes, labels.confirmRestrictNodes(name),
       () => request('POST', `${path}/runs-on`, { runs_on: value.split(' ') }))),
   // Only the owner's change moves a service, so a delegate or an administrator asks too.
-  follow_audience: ({ service, refresh, askMember }) =>
-    askMember(service.owner) || html`<${FollowAudienceButton} ...${{ service, refresh }} />`,
+  follow_audience: ({ service, refresh, askMember }) => askMember(service.owner)
+    || html`<${FollowAudienceButton} label=${labels.followAudience} ...${{ service, refresh }} />`,
   keep_nodes: ({ service, name, path, ask, askMember }) => askMember(service.owner)
     || ask(labels.keepNodes, labels.confirmKeepNodes(name),
       () => request('POST', `${path}/runs-on`, { runs_on: service.runs_on })),
@@ -402,7 +403,8 @@ export function Fixes({ finding, status, refresh, buttons, fallback }) {
       const { name, owner, can_modify, specification } = service || {}
       const ifAllowed = button => !can_modify && askMember(owner) || button
       const path = servicePath(fix.service)
-      return name && SERVICE_BUTTONS[fix.action]({ ...context, service, name, path, specification, ifAllowed })
+      const details = { service, name, path, specification, ifAllowed }
+      return name && SERVICE_BUTTONS[fix.action]({ ...context, ...details })
     }
     const node = status.nodes.find(one => fix.node ? one.name === fix.node : one.me)
       // A node that has not joined is not in the list.
