@@ -46,6 +46,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_audience.py",
         "tests/cluster/test_bigger_disk.py",
         "tests/cluster/test_pods.py",
+        "tests/cluster/test_private_app.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "compose-comparison": ("tests/cluster/test_compose_comparison.py", "tests/cluster/test_pod_health.py"),
