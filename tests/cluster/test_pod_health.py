@@ -104,7 +104,7 @@ async def test_a_failing_sidecar_is_a_warning(
     assert state.container_warnings and printed not in repr(state)
     assert await fetch_front_page(laptop, name) == "up\n"
     assert await get_replica_locations(laptop, name) == replicas
-    await laptop.run_colla("stop", name)
+    await laptop.run_colla("stop", name, "--yes")
 
 
 async def test_only_the_owner_learns_what_a_failed_container_printed(
@@ -119,7 +119,7 @@ async def test_only_the_owner_learns_what_a_failed_container_printed(
     why = await laptop.ask(lambda client: client.explain_placement("shop"))
     spread = repr((why.nodes, why.history, why.state)) + (await laptop.run_colla("events")).text
     assert "exited with code 4" in spread and "no table 6174" not in spread
-    await laptop.run_colla("stop", "shop")
+    await laptop.run_colla("stop", "shop", "--yes")
 
 
 async def test_why_and_exec_reach_a_pod_that_is_not_ready(laptop: RealNode, tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ async def test_why_and_exec_reach_a_pod_that_is_not_ready(laptop: RealNode, tmp_
     assert "starting, version 1, the container db is not healthy" in why.text
     await laptop.run_colla("exec", "stuck", "--container", "db", "--", "touch", "/well")
     await eventually(lambda: fetch_front_page(laptop, "stuck"), "the repaired app answers")
-    await laptop.run_colla("stop", "stuck")
+    await laptop.run_colla("stop", "stuck", "--yes")
 
 
 async def test_an_update_may_not_break_a_container_that_worked(laptop: RealNode, tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ async def test_an_update_may_not_break_a_container_that_worked(laptop: RealNode,
     output = (await laptop.run_colla("deploy", write_version("sleep 4; exit 7"), code=1)).text
     assert "The container mailer exited with code 7" in output and "restored version 2" in output
     await eventually(lambda: fetch_front_page(laptop, "shop"), "the earlier version answers")
-    await laptop.run_colla("stop", "shop")
+    await laptop.run_colla("stop", "shop", "--yes")
 
 
 async def test_a_slow_database_gets_its_time_and_a_dead_one_fails_the_replica(
