@@ -3,9 +3,10 @@
 Each site is one member's node in a home of the test Internet (tests/support/network/homes.py), which has
 stand-ins for the public relays. One home is closed, one maps a port, and one is behind carrier-grade NAT. The
 nodes run a wiki on SQLite, a wiki on PostgreSQL and a static site. Clients at every site write and read all
-the time, and waves of idle connections crowd each gateway. tests/support/cluster/soak_history.py has the
-rules. The history and the nodes' logs are kept, and `--check` judges a history again. The seed fixes the plan
-of events, but a run cannot be repeated exactly.
+the time, and waves of idle connections crowd each gateway. A third program has a worker that syncs each mail
+and then deletes it at a source outside, and jobs whose clients trust a polled "done".
+tests/support/cluster/soak_history.py has the rules. The history and the nodes' logs are kept, and `--check`
+judges a history again. The seed fixes the plan of events, but a run cannot be repeated exactly.
 
 What the events are here:
 
@@ -56,6 +57,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
+from support.cluster.mail_source import MailSource
 from support.cluster.postgresql_cluster import CONTRIBUTION
 from support.cluster.real_nodes import RealNode, deploy
 from support.cluster.soak_history import (
@@ -68,12 +70,12 @@ from support.cluster.soak_history import (
     encode_notes,
     read_history,
 )
-from support.cluster.wiki_cluster import fail_power, signal_all
+from support.cluster.wiki_cluster import GatewayResponse, fail_power, signal_all
 from support.network.homes import Home, HomeInternet, HomeKind
 from support.node.release_bundles import derive_bundle
 from support.node.restic_repositories import KEY, create_fast_repository, run_restic
 from support.platforms.virtual_machine import build_bundle
-from support.programs import postgresql_program
+from support.programs import mail_program, postgresql_program
 from support.volumes.bad_sectors import SectorFault, count_sectors, damage_sector
 from support.waiting import eventually
 
@@ -81,7 +83,8 @@ from colla.api.backups import BackupEnableRequest, BackupRepository
 from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
 from colla.client.client import Client
 from colla.model.errors import CollaError
-from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
+from colla.model.service import EGRESS_USE, HealthCheck, ResourceLimits, VolumeSpec
+from colla.model.service_settings import DEFAULT_READS
 from colla.node.daemon import VOLUMES_DIRECTORY
 from colla.node.volumes.storage.write_log import LOG_SUFFIX
 from colla.platforms.processes import raise_open_file_limit
@@ -91,9 +94,13 @@ from demo import wiki
 OWNER = SITES[0]
 """The owner of the services. To show leaks, her node is not restarted after the first third of the run."""
 HOME_KINDS = dict(zip(SITES, (HomeKind.CLOSED, HomeKind.OPEN, HomeKind.CARRIER_NAT), strict=True))
-PROGRAMS = {"sqlite": (wiki.__file__, "strict"), "postgresql": (postgresql_program.__file__, "relaxed")}
+WIKIS = {"sqlite": (wiki.__file__, "strict"), "postgresql": (postgresql_program.__file__, "relaxed")}
+WORKER = "worker"
+PROGRAMS = WIKIS | {WORKER: (mail_program.__file__, DEFAULT_READS)}
 """The file of each stateful service, and its setting `reads`."""
-NODE_CONTRIBUTION = msgspec.structs.replace(CONTRIBUTION, environments=("static", "process"))
+WORKER_LISTS = ("mail", "jobs")
+"""What the worker stores. The history has each like a service of its own."""
+NODE_CONTRIBUTION = msgspec.structs.replace(CONTRIBUTION, environments=("static", "process"), egress=True)
 VERSION = "9.1"
 PLANTED_FAULT = """
 import asyncio, sys
@@ -131,6 +138,8 @@ VOLUME_FILES = (STORE_FILE, f"{STORE_FILE}-wal", f"{STORE_FILE}{LOG_SUFFIX}", CO
 CURRENT_LAG_S = 2.0
 WRITE_PAUSE_S = 0.3
 READ_PAUSE_S = 1.0
+JOB_PAUSE_S = 2.0
+POLL_PAUSE_S = 0.2
 SAMPLE_PAUSE_S = 5.0
 CROWD_PAUSE_S = 30.0
 REQUEST_TIMEOUT_S = 20.0
@@ -188,7 +197,9 @@ class SoakCluster(HomeInternet):
         self.sites: dict[str, RealNode] = {}
         self._history = history
         self._began_s = time.monotonic()
-        self._notes = {service: itertools.count() for service in PROGRAMS}
+        self._notes = {service: itertools.count() for service in (*WIKIS, "jobs")}
+        self._source = MailSource()
+        self._recorded_mails = 0
         self._busy: set[tuple[str, str]] = set()
         self._damaging = asyncio.Lock()
         self._site_homes: dict[str, Home] = {}
@@ -204,6 +215,8 @@ class SoakCluster(HomeInternet):
 
     async def set_up(self) -> None:
         """Start the nodes and the services, and wait until the guarantees are in force."""
+        self._source.is_receiving = False
+        await self._source.start(self)
         for site in SITES:
             home = self._site_homes[site] = await self.add_home(HOME_KINDS[site])
             self.sites[site] = home.node
@@ -227,6 +240,7 @@ class SoakCluster(HomeInternet):
         await deploy(owner, directory, "static", len(SITES))
         for service in PROGRAMS:
             await self._deploy(service)
+        for service in WIKIS:
             await asyncio.to_thread(create_fast_repository, path := self.base / f"{service}-backups")
             request = BackupEnableRequest(BackupRepository(str(path), KEY))
             await owner.ask(lambda client: client.enable_backups(service, request))  # noqa: B023
@@ -239,6 +253,7 @@ class SoakCluster(HomeInternet):
             await self.wait_for_primary(len(SITES), service)
             await self.wait_for_volume(owner, is_in_force, service)
         self._began_s = time.monotonic()
+        self._source.is_receiving = True
 
     async def _deploy(self, service: str) -> None:
         (program, reads) = PROGRAMS[service]
@@ -250,6 +265,7 @@ class SoakCluster(HomeInternet):
             environment="process",
             command=("python3", "wiki.py"),
             volume=VolumeSpec(consistency="consistent", reads=reads),
+            **({"env": {"SOURCE": self._source.address}, "uses": (EGRESS_USE,)} if service == WORKER else {}),
             limits=ResourceLimits(memory_bytes=1 << 30),
             healthcheck=HealthCheck(start_period_s=120),
         )
@@ -257,9 +273,10 @@ class SoakCluster(HomeInternet):
 
     async def run(self, plan: list[PlannedEvent], upgrade_s: float, release: Path | None) -> None:
         """Carry out the plan while the clients run. Then stop writing, and read everything once more."""
-        places = list(itertools.product([*PROGRAMS, "static"], SITES))
+        places = list(itertools.product([*WIKIS, *WORKER_LISTS, "static"], SITES))
         readers = [(partial(self._read, *place), READ_PAUSE_S) for place in places]
-        clients = [(partial(self._write, *place), WRITE_PAUSE_S) for place in places if place[0] in PROGRAMS]
+        clients = [(partial(self._write, *place), WRITE_PAUSE_S) for place in places if place[0] in WIKIS]
+        clients += [(partial(self._write, "jobs", site), JOB_PAUSE_S) for site in SITES]
         clients += [(partial(self._sample, site), SAMPLE_PAUSE_S) for site in SITES]
         clients += [(partial(self._crowd_gateway, self.sites[site]), CROWD_PAUSE_S) for site in SITES]
 
@@ -269,8 +286,12 @@ class SoakCluster(HomeInternet):
                 await self._record_event("upgrade", site, self._upgrade(site, release))
 
         # The readers stop last, because the checker takes a time without reads for an outage.
-        async with keep_repeating(readers), keep_repeating(clients):
-            await asyncio.gather(*map(self._inject, plan), *([upgrade_all()] if release else []))
+        async with keep_repeating([*readers, (self._record_deletions, READ_PAUSE_S)]):
+            async with keep_repeating(clients):
+                await asyncio.gather(*map(self._inject, plan), *([upgrade_all()] if release else []))
+            self._source.is_receiving = False
+            await eventually(lambda: self._source.fetched_s is None, "the worker deletes the last mail")
+        await self._record_deletions()
         for place in places:
             await eventually(partial(self._read, *place), "{} answers at {} in the end".format(*place))
         await self._wait_for_current_copies(OWNER)
@@ -282,8 +303,7 @@ class SoakCluster(HomeInternet):
         body = str(note) if kind == "write" else None
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                method = "POST" if body else "GET"
-                status, text, _ = await self.ask(self.sites[site], method, "/sentences", service, data=body)
+                status, text, _ = await self._request(self.sites[site], service, body)
         except TimeoutError:
             status = 0
             text = "timeout"
@@ -294,11 +314,31 @@ class SoakCluster(HomeInternet):
         self.record(SoakRequest(service, site, kind, sent_s, ended_s, note=note, **result))
         return status == 200
 
+    async def _request(self, node: RealNode, service: str, body: str | None) -> GatewayResponse:
+        """Read a service's notes, or add the note `body`. A job has been added when a poll says so."""
+        if service not in WORKER_LISTS:
+            return await self.ask(node, "POST" if body else "GET", "/sentences", service, data=body)
+        if not body:
+            return await self.ask(node, "GET", f"/{service}", WORKER)
+        response = await self.ask(node, "POST", f"/jobs/{body}", WORKER)
+        while response.status == 200 and response.text != "done":
+            await asyncio.sleep(POLL_PAUSE_S)
+            response = await self.ask(node, "GET", f"/jobs/{body}", WORKER)
+        return response
+
+    async def _record_deletions(self) -> None:
+        for times_s in self._source.deleted[self._recorded_mails :]:
+            fetched_s, deleted_s = (time_s - self._began_s for time_s in times_s)
+            self.record(
+                SoakRequest("mail", OWNER, "deletion", fetched_s, deleted_s, note=self._recorded_mails)
+            )
+            self._recorded_mails += 1
+
     async def _write(self, service: str, site: str) -> bool:
         return await self._send(service, site, "write", next(self._notes[service]))
 
     async def _read(self, service: str, site: str) -> bool:
-        is_strict = service in PROGRAMS and PROGRAMS[service][1] == "strict"
+        is_strict = service in WORKER_LISTS or (service in WIKIS and WIKIS[service][1] == "strict")
         return await self._send(service, site, "strict read" if is_strict else "read")
 
     async def _crowd_gateway(self, node: RealNode) -> None:
@@ -401,7 +441,7 @@ class SoakCluster(HomeInternet):
             case "update":
                 await self._retry(OWNER, partial(self._deploy, rng.choice(list(PROGRAMS))))
             case "backup":
-                for service in PROGRAMS:
+                for service in WIKIS:
                     await self._retry(OWNER, partial(self._back_up, service))
 
     async def _wait_for_current_copies(self, site: str) -> None:

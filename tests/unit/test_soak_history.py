@@ -58,6 +58,7 @@ def test_correct_history_passes_after_it_was_saved(tmp_path: Path) -> None:
     ("planted", "code"),
     [
         (create_read(END_S, set(range(3 * END_S)) - {17}), "lost"),
+        (SoakRequest("wiki", "ben", "deletion", 10, 11, note=9999), "lost"),
         (create_read(10.2, range(32)), "stale"),
         (create_read(10.2, range(32), "backup"), "stale"),
         (create_read(10.2, range(34)), "phantom"),

@@ -5,7 +5,8 @@ the nodes' resources. All times are seconds on one monotonic clock. The rules:
 
 - **Data.** A read shows each write that was acknowledged before the read was sent. It shows no note twice,
   and none that was not sent yet. What a strict read shows counts as acknowledged. A relaxed read and a backup
-  may show a write that a failover then undoes (docs/explanation/guarantees.md).
+  may show a write that a failover then undoes (docs/explanation/guarantees.md). A write is also acknowledged
+  when a poll reports it as done, and when a worker has deleted it at its source (a *deletion*).
 - **Availability.** Service is *due* at a site while it and another site have had no fault for `HEALTHY_S`.
   Clients cannot see whether a site has caught up, so that minute includes catching up. The third site may
   still fail, and updates may happen. While service is due, each client has had an answer within the last
@@ -43,11 +44,11 @@ PLANNED_EVENTS = ("drain", "update")
 MEMORY_GROWTH_MAX = 1.05
 """The factor by which memory use may grow during a run, before the slack is added."""
 MEMORY_SLACK_BYTES = 8 << 20
-"""A node that becomes the primary of both volumes takes about 6 MB more."""
+"""A node takes about 3 MB more for each of the three volumes whose primary it becomes."""
 LIFETIME_MIN_S = 4 * TRIM_INTERVAL_S
 """A process is judged only if each quarter of its life has a moment at which it returns its free memory."""
-DESCRIPTOR_SLACK = 32
-"""A node that becomes the primary of both volumes takes about 25 descriptors more."""
+DESCRIPTOR_SLACK = 48
+"""A node takes about 13 descriptors more for each of the three volumes whose primary it becomes."""
 DISK_BYTES_PER_WRITE = 1024
 """A note has a few bytes. A store that kept old versions would grow by at least 4,096 bytes for each."""
 DISK_SLACK_BYTES = 48 << 20
@@ -65,13 +66,17 @@ class SoakRequest(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
 
     service: str
     site: str
-    kind: Literal["write", "read", "strict read", "backup"]
+    kind: Literal["write", "deletion", "read", "strict read", "backup"]
     sent_s: float
     ended_s: float
     error: str = ""
     note: int = 0
     shown: str = "0"
     lines: int = 0
+
+    @property
+    def is_write(self) -> bool:
+        return self.kind in ("write", "deletion")
 
 
 class SoakEvent(msgspec.Struct, frozen=True, tag=True):
@@ -157,7 +162,7 @@ class SoakChecker:
             if event.error
         ]
         for requests in group_by(self.requests, lambda request: request.service).values():
-            if any(request.kind == "write" for request in requests):
+            if any(request.is_write for request in requests):
                 self.violations += self._check_data(requests)
         self.violations += [*self._check_availability(), *self._check_processes(), *self._check_disks()]
 
@@ -165,13 +170,11 @@ class SoakChecker:
         service = requests[0].service
         sent = 0
         acknowledged = 0
-        reads = [request for request in requests if request.kind != "write" and not request.error]
+        reads = [request for request in requests if not request.is_write and not request.error]
         last = max(
             (read for read in reads if read.kind != "backup"), key=lambda read: read.sent_s, default=None
         )
-        acknowledged_s = [
-            request.ended_s for request in requests if request.kind == "write" and not request.error
-        ]
+        acknowledged_s = [request.ended_s for request in requests if request.is_write and not request.error]
         self.summary.append(f"{service}: {len(acknowledged_s)} acknowledged writes, {len(reads)} reads")
         if last is None or not acknowledged_s or last.sent_s < max(acknowledged_s):
             yield SoakViolation("unverified", f"No read of {service} followed its last acknowledged write.")
@@ -180,7 +183,7 @@ class SoakChecker:
         steps = [(request.sent_s, False, request) for request in requests]
         steps += [(request.ended_s, True, request) for request in requests]
         for _, has_ended, request in sorted(steps, key=lambda step: step[:2]):
-            if request.kind == "write":
+            if request.is_write:
                 sent |= 1 << request.note
                 acknowledged |= (has_ended and not request.error) << request.note
                 continue
@@ -218,7 +221,7 @@ class SoakChecker:
         changes = [event for event in self.events if event.kind not in HARMLESS_EVENTS]
         causes = [(at_s, at_s) for event in changes for at_s in (event.began_s, event.ended_s)]
         causes += [(event.began_s, event.ended_s) for event in changes if event.kind == "upgrade"]
-        answered = (request for request in self.requests if request.kind != "backup")
+        answered = (request for request in self.requests if request.kind not in ("backup", "deletion"))
         for key, requests in group_by(
             answered, lambda request: (request.service, request.site, request.kind)
         ).items():
@@ -289,9 +292,7 @@ class SoakChecker:
             rows = [(sample.at_s, sample.disk_bytes) for sample in samples]
             (from_s, early), (_, late) = summarize_quarters(rows, statistics.median)
             writes = sum(
-                request.kind == "write" and not request.error
-                for request in self.requests
-                if request.sent_s > from_s
+                request.is_write and not request.error for request in self.requests if request.sent_s > from_s
             )
             text = f"{site}: {early / 1e6:.0f} to {late / 1e6:.0f} MB on disk, during {writes} writes"
             self.summary.append(text)
