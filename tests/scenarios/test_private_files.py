@@ -86,7 +86,9 @@ def downgrade(group: SimGroup, host: SimHost) -> None:
 
 @pytest.mark.standard
 def test_naming_the_files_in_another_service_or_a_copy_request_gets_nothing(group: SimGroup) -> None:
-    owner, friend, outsider = group[1], group[2], group[3]
+    owner = group[1]
+    friend = group[2]
+    outsider = group[3]
     diary = deploy(group, owner, "diary", only(group, friend))
     borrowed = deploy(group, outsider, "borrowed", AllowedNodes(), uploads=False)
     for nonce, scope in enumerate((borrowed, SHARED, UNSCOPED)):
@@ -113,7 +115,8 @@ def test_narrowing_and_a_transfer_hand_the_files_over_before_they_are_deleted(gr
 
 
 def test_an_excluded_node_keeps_the_last_copy_until_an_allowed_node_has_it(group: SimGroup) -> None:
-    owner, friend = group[1], group[2]
+    owner = group[1]
+    friend = group[2]
     diary = deploy(group, owner, "diary", only(group, friend))
     owner.contribute(replace(owner.settings.contribution, disk_bytes=0))
     owner.objects.forget(FILES)
@@ -126,7 +129,8 @@ def test_an_excluded_node_keeps_the_last_copy_until_an_allowed_node_has_it(group
 
 
 def test_the_files_of_a_narrowing_deploy_are_not_sent_before_it_is_known(group: SimGroup) -> None:
-    owner, friend = group[1], group[2]
+    owner = group[1]
+    friend = group[2]
     diary = deploy(group, owner, "diary", AllowedNodes())
     group.run(20.0)
     known = owner.core.catalog.service(diary)
@@ -174,7 +178,9 @@ def test_no_guest_reads_files_even_of_an_open_service_or_from_the_previous_relea
 
 
 def test_an_old_node_gets_only_the_files_of_an_open_service(group: SimGroup) -> None:
-    owner, friend, old = group[1], group[2], group[3]
+    owner = group[1]
+    friend = group[2]
+    old = group[3]
     downgrade(group, old)
     diary = deploy(group, owner, "diary", only(group, friend, old))
     group.run(60.0)
@@ -190,7 +196,8 @@ def test_an_old_node_gets_only_the_files_of_an_open_service(group: SimGroup) -> 
 
 
 def test_narrowing_by_command_takes_the_service_from_no_allowed_old_node(group: SimGroup) -> None:
-    owner, old = group[1], group[3]
+    owner = group[1]
+    old = group[3]
     downgrade(group, old)
     diary = deploy(group, owner, "diary", AllowedNodes())
     group.call(owner, SetAllowedNodes(diary, only(group, old)))

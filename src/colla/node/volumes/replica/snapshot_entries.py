@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from colla.api.snapshots import SnapshotReason
 from colla.core.objects.names import ObjectNameBody
@@ -16,6 +16,8 @@ from colla.model.ids import MemberId, ServiceId, digest
 from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
 from colla.model.volume import VolumeBranch, VolumePosition
 from colla.node.volumes.storage.store import VolumeVersion
+
+_VERSION_6_BALLOT_FIELDS = 4
 
 
 class KeyValueState(msgspec.Struct, frozen=True, array_like=True):
@@ -190,7 +192,6 @@ def proves_snapshot_id(
     snapshot_id: str, service: ServiceId, position: VolumePosition, content_digest: bytes, fingerprint: bytes
 ) -> bool:
     """Return whether `snapshot_id` is the hash of this state, as today or as data directory 6 computed it."""
-    ballot = position.ballot
-    fields = ((ballot.epoch, ballot.term, ballot.node, ballot.nonce), position.number)
+    fields = (astuple(position.ballot)[:_VERSION_6_BALLOT_FIELDS], position.number)
     version_6_id = digest(encode_canonical((service, fields, content_digest, fingerprint))).hex()
     return snapshot_id in (compute_snapshot_id(service, position, content_digest, fingerprint), version_6_id)
