@@ -24,6 +24,7 @@ from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.services import (
     FailureForecastInfo,
     FaultToleranceInfo,
+    FileCopiesInfo,
     NodePlacementInfo,
     ReplicaFailureInfo,
     ReplicaLocationInfo,
@@ -223,7 +224,8 @@ def test_deploy_without_waiting(
 def test_deploy_warns_about_missing_object_copies(
     colla: RunColla, prepared: Any, samples: Any, site: Path
 ) -> None:
-    prepared.respond("POST objects", ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
+    files = FileCopiesInfo(1, 3, ("vps: the disk is full",))
+    prepared.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2, created=True, files=files))
     prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa", "bb", "cc"))
     assert "1 of 3 copies" in colla("deploy", site, "--name", "blog").stderr
 
