@@ -50,13 +50,13 @@ CHANGED = GroupChangeResponse(2)
         (
             ("service", "set", "blog", "--delegate", "cleo"),
             "POST services/blog/delegates",
-            {"members": ["cleo"]},
+            {"members": ["cleo"], "grants": []},
             "cleo may now change",
         ),
         (
             ("service", "set", "blog", "--delegate", "none"),
             "POST services/blog/delegates",
-            {"members": []},
+            {"members": [], "grants": []},
             "no delegates",
         ),
     ],

@@ -39,12 +39,16 @@ async def test_a_deploy_fails_if_access_was_changed_while_it_waited(
     monkeypatch: pytest.MonkeyPatch, restriction: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(services, "is_update_unstarted", AsyncMock(return_value=False))
-    monkeypatch.setattr(services, "warn_about_allowed_nodes", AsyncMock(return_value=()))
+    monkeypatch.setattr(services, "describe_node_change", AsyncMock(return_value=()))
     settings = replace(ServiceSettings.from_service(DIARY), specification=OTHER_PROGRAM)
     with pytest.raises(CollaError, match="during the deploy"):
-        await services._update_service(make_call(restriction), Mock(), DIARY, settings, {}, [], "keep")
+        await services._update_service(
+            make_call(restriction), Mock(), DIARY, settings, {}, [], "keep", Mock(has_steps=False)
+        )
     with pytest.raises(SubmittedError):
-        await services._update_service(make_call({}), Mock(), DIARY, settings, {}, [], "keep")
+        await services._update_service(
+            make_call({}), Mock(), DIARY, settings, {}, [], "keep", Mock(has_steps=False)
+        )
 
 
 @pytest.mark.parametrize("restriction", RESTRICTIONS)
@@ -53,7 +57,7 @@ async def test_a_restore_keeps_the_access_that_was_set_while_it_waited(
 ) -> None:
     monkeypatch.setattr(restore, "wait_for_primary", AsyncMock())
     call = make_call(restriction)
-    definition = Mock(specification=OTHER_PROGRAM, secrets=())
+    definition = Mock(specification=OTHER_PROGRAM, origins=DIARY.origins, secrets=())
     with pytest.raises(SubmittedError):
         await restore._restore_in_place(
             call, restore.PreparedRestore(Mock(), Mock(), DIARY, definition, {}), DIARY
