@@ -29,6 +29,7 @@ CATCHING_CALLS = re.compile(r"suppress|collect_errors|respond_or_report_error|sp
 EXEMPT = {
     "core/members/public_relays.py find_relays",  # The record was validated when it arrived.
     "core/members/releases.py list_valid",  # The records were validated when they arrived.
+    "core/members/releases.py is_orphaned",  # The same holds here.
     "environments/sandbox.py build_seccomp_filter",  # Its own table would have to be incomplete.
     "model/encryption.py encrypt",  # No object has enough segments.
 }
