@@ -40,7 +40,13 @@ async def test_egress_proxy_blocks_private_and_own_addresses(tmp_path: Path) -> 
         await deploy(
             attic, app, "knocks", 1, environment="process", command=command, uses=("network:internet",)
         )
-        answers = await eventually(lambda: attic.log_tail().partition("answers: ")[2])
+
+        async def find_answers() -> str:
+            return (await attic.run_colla("logs", "knocks", prefix=(), code=None)).stdout.partition(
+                "answers: "
+            )[2]
+
+        answers = await eventually(find_answers)
         assert answers.startswith("403 403 403 403 502")
     finally:
         attic.cut_power()

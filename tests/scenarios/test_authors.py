@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -44,7 +45,7 @@ from colla.model.service import (
     SignedSpecification,
     VolumeSpec,
 )
-from colla.node.api import variables
+from colla.node.api import deployed_files, variables
 from colla.node.api.backups import create_restored_service
 from colla.node.api.transfer_offers import list_handovers
 from colla.node.replicas.rpc import check_exec_permission
@@ -430,7 +431,9 @@ def test_a_deploy_adopts_a_volume_path_only_if_it_names_it() -> None:
         assert (members == {shop.get_member(shop.owner)}) == is_adopted
 
 
-def test_a_snapshot_of_a_removed_members_service_keeps_its_author(shop: Shop) -> None:
+def test_a_snapshot_of_a_removed_members_service_keeps_its_author(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shop.transfer(shop.owner, shop.eve)
     shop.change(shop.eve, command=("theirs",))
     saved = shop.read(shop.owner)
@@ -445,6 +448,7 @@ def test_a_snapshot_of_a_removed_members_service_keeps_its_author(shop: Shop) ->
 
     saved = verify_earlier_version(core.membership, shop.id, eve, saved)
     manifest = SimpleNamespace(origins=SettingOrigins(), secrets={})
+    monkeypatch.setattr(deployed_files, "place_files", AsyncMock(return_value=None))
     call = SimpleNamespace(core=core, submit=submit)
     restored = asyncio.run(create_restored_service(call, saved, "4f9a1c07", manifest, None, 0, 3))
     shop.write(shop.owner, SetActive(restored, True, ends_restore=True))

@@ -334,6 +334,9 @@ def test_reading_an_old_copy_in_a_cafe_conflicts_with_nothing() -> None:
     assert not laptop.is_serving(family.service)
     assert group.call(laptop, StartFromLocalCopy(family.service)) is None
     group.run_until(lambda: laptop.is_serving(family.service), 20.0)
+    # The clients must not write before the nodes have met, which takes up to one pause between two dials.
+    group.heal()
+    group.run_until(lambda: laptop.core.context.can_reach(desktop.node), 60.0)
     family.assert_one_history()
 
 

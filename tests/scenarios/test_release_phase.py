@@ -13,7 +13,7 @@ from colla.api.jobs import OneOffRequest
 from colla.api.services import DeployRequest, RollbackRequest
 from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.effects import RequestRefusal
-from colla.core.contract.events import ReplicaProgressed
+from colla.core.contract.events import ReplicaProgressed, WriteRequest
 from colla.core.contract.views import ElectionKind
 from colla.core.messaging.group_events import ListEvents
 from colla.core.objects.repository import ObjectReferences
@@ -38,6 +38,7 @@ from colla.node.api import jobs as job_routes
 from colla.node.api import services as service_routes
 from colla.node.api import variables as variable_routes
 from colla.node.api import volumes as volume_routes
+from colla.node.api.narrowing import NodeChange
 from sim.environment import ReplicaBehavior
 from sim.group import OBJECT_BYTES, SimGroup
 
@@ -239,7 +240,8 @@ def make_api_call(group, service, body, on_written=lambda: None):
 
     async def submit(request):
         written = group.call(group[0], request)
-        on_written()
+        if isinstance(request, WriteRequest):
+            on_written()
         return written
 
     return SimpleNamespace(
@@ -261,7 +263,10 @@ async def test_release_never_begins_without_the_secrets_of_its_deploy():
 
     call = make_api_call(group, service, DeployRequest(wanted, "", 0), record)
     settings = replace(ServiceSettings.from_service(existing), specification=wanted)
-    await service_routes._update_service(call, call.body, existing, settings, {"DATABASE": "new"}, [], "run")
+    secrets = {"DATABASE": "new"}
+    await service_routes._update_service(
+        call, call.body, existing, settings, secrets, [], "run", NodeChange(existing)
+    )
     assert seen == [("pending", ["new"])]
     assert not core.catalog.service(service).origins.secrets, "no command has set it"
 
@@ -322,7 +327,9 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
             call = make_api_call(group, service, DeployRequest(wanted, "", 0))
             settings = replace(ServiceSettings.from_service(existing), specification=wanted)
             release = "run" if how == "release" else "skip"
-            await service_routes._update_service(call, call.body, existing, settings, {}, [], release)
+            await service_routes._update_service(
+                call, call.body, existing, settings, {}, [], release, NodeChange(existing)
+            )
         serving = [(existing if launch_error else catalog.service(service)).specification.version] * 2
         group.run(5.0)
         group.run_until(lambda: list_versions(group, service) == serving, 120.0, f"step {step} is over")

@@ -131,8 +131,9 @@ async def test_broken_check_of_an_image_names_the_option_that_replaces_it(
     replica, place = await bench.launch(bench.spec_of(image))
     await eventually(lambda: "exited with code" in read_report(place.path).problem)
     problem = read_report(place.path).problem
-    assert "curl" in problem
+    assert "curl" not in problem, "the group is told this, so it quotes no output"
     assert "--healthcheck PATH" in problem
+    await bench.wait_for_log(place, "curl")
     await replica.stop("SIGTERM", 0.2)
     _, place = await bench.start_until_ready(bench.spec_of(image, healthcheck=HealthCheck(path="/")))
     assert await http_get(place) == (200, "up")
