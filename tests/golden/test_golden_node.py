@@ -95,11 +95,12 @@ def golden(
     return GoldenDirectory(GOLDEN / request.param, tmp_path, monkeypatch)
 
 
-def check_specifications(node: NodeDaemon) -> None:
+def check_specifications(node: NodeDaemon, golden_set: str) -> None:
     site, notes, pod = (node.core.catalog.by_name(name) for name in ("site", "notes", "pod"))
     assert (site.specification.public, site.specification.domains) == (True, ("site.example.org",))
     stateful = notes.specification
-    assert stateful.volume == VolumeSpec(("/data",), "consistent", 1, ("*.tmp",), 5 << 20, "owner")
+    paths = ("/data",) if golden_set < "0002" else ("/data", "/home")
+    assert stateful.volume == VolumeSpec(paths, "consistent", 1, ("*.tmp",), 5 << 20, "owner")
     assert stateful.limits == ResourceLimits(0.5, 200 << 20, 33)
     assert stateful.healthcheck == HealthCheck("/", 3.0, 4.0, 60.0, False, (), 5)
     assert stateful.version == 2
@@ -120,7 +121,7 @@ def check_specifications(node: NodeDaemon) -> None:
 @pytest.mark.parametrize("age_s", [60.0, TEN_YEARS_S], ids=["a-minute-later", "ten-years-later"])
 async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age_s: float) -> None:
     async with golden.run_node(age_s) as (node, client):
-        check_specifications(node)
+        check_specifications(node, golden.source.name)
         contribution = node.core.contribution
         assert (contribution.min_isolation, contribution.egress) == ("bubblewrap", True)
         assert (contribution.share_percent, contribution.labels) == (70, (("site", "attic"),))
