@@ -206,6 +206,9 @@ def test_reactivated_service_ignores_ballots_of_earlier_activation(election: Ele
     services = [group.deploy(f"s{number}", replicas=2) for number in range(6)]
     for _ in range(2):
         for service in services:
+            # An election by contention now and then needs a second iteration.
+            if not group.get_masters(service):
+                next_iteration(group)
             group.crash(group.get_master(service))
             next_iteration(group)
             group.restart(*[host for host in group.hosts if not host.is_running])

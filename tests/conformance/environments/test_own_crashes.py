@@ -106,8 +106,9 @@ async def test_only_a_runners_traceback_is_a_crash_of_colla(runtime, tmp_path, i
     ended = await replica.wait_for_exit()
     if is_runner:
         ended = replica.explain_runner_exit(ended)
-    assert (ended.cause == "environment_failed") == (LAST_LINE in ended.message) == is_runner
-    assert bool(runtime.crashes.take()) == is_runner
+    assert (ended.cause == "environment_failed") == is_runner
+    assert LAST_LINE not in ended.message, "the group is told this, so it quotes no output"
+    assert (LAST_LINE in "".join(runtime.crashes.take())) == is_runner
 
 
 async def test_crash_of_a_sidecar_is_reported_while_the_replica_goes_on(driver, runtime, tmp_path):
