@@ -14,7 +14,7 @@ from support.waiting import eventually
 
 from colla.api.services import ServiceInfo
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
 
 @pytest.fixture
@@ -157,7 +157,6 @@ async def test_an_app_that_cannot_move_keeps_its_nodes_and_says_so(club: Club) -
 
 
 @needs_browser
-@pytest.mark.nightly
 async def test_the_page_shows_the_readers_and_asks_before_the_app_moves(club: Club, tmp_path: Path) -> None:
     await club.create_wiki()
     await run(club, "service set wiki --audience mine", at="laptop")

@@ -18,7 +18,13 @@ from support.waiting import eventually
 
 from colla.model.service import EGRESS_USE, VolumeSpec
 
-pytestmark = [pytest.mark.cluster, pytest.mark.nat, needs_bubblewrap, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.nat,
+    needs_bubblewrap,
+    pytest.mark.timeout(600),
+]
 
 BACKLOG_BYTES = 8_000_000
 SLOW_BITS_PER_S = 500_000

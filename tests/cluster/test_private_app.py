@@ -25,7 +25,7 @@ from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
 CONTRIBUTION = replace(DEFAULT_CONTRIBUTION, unsandboxed=True)  # The machine may lack resource limits.
 PLACES = ("files", "image", "volume", "variable", "secret", "request", "log", "crash")
@@ -121,7 +121,6 @@ async def search(node: RealNode, markers: dict[str, str]) -> dict[str, str]:
     return on_disk | find_markers(markers, responses)
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(bool(oci.problem()) or os.getuid() != 0, reason=oci.problem() or "it needs root")
 async def test_no_part_of_a_private_app_reaches_an_outside_member_or_a_guest(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from colla.api.services import DeployRequest
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
 SERVING = everything(("static", "process"))
 PRIVATE_FILES = (".env", "credentials.json", "server.key", "seed.db")

@@ -247,7 +247,7 @@ def expire_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
 
 
 def give_way_to_writes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(retention, "may_give_way", lambda entry: True)
+    patch.setattr(retention, "may_give_way", lambda entry, **_: True)
 
 
 def expire_when_replaced(patch: pytest.MonkeyPatch) -> None:

@@ -104,6 +104,7 @@ def test_node_that_cannot_hold_egress_runs_the_service_only_if_no_other_can(weak
     assert not status.has_full_guarantee and is_warned(status)
 
 
+@pytest.mark.nightly
 def test_laptop_that_holds_egress_keeps_the_service() -> None:
     group = start_group(last=False)
     for index in range(2):
