@@ -165,7 +165,7 @@ class OldGroup(UpgradingGroup):
         for app in APPS:
             acknowledged = {attempt.note for attempt in self.list_acknowledged(app)}
             print(f"{app} acknowledged {len(acknowledged)} of {len(self.attempts[app])} writes.")
-            assert acknowledged > self.saved_notes[app]
+            assert acknowledged - self.saved_notes[app], f"{app} has accepted no write since its snapshot"
             assert not acknowledged - await self.read_notes(anna, app), f"{app} has lost acknowledged writes"
         await self.wait_for_page(ben, "diary", "hello sesame one,two")
         await self.wait_for_page(anna, "gift", "third")

@@ -65,7 +65,9 @@ class UpgradingGroup:
         """Write through one gateway until that fails, as a client does that knows several addresses."""
         gateways = itertools.cycle(self.cluster.nodes[:3])
         gateway = next(gateways)
-        for number in itertools.count():
+        # An earlier writer may have been canceled during a write, which the app has stored.
+        first = len(self.attempts[app]) + 1 if self.attempts[app] else 0
+        for number in itertools.count(first):
             note = f"note-{app}-{number}-end"
             error = ""
             try:
