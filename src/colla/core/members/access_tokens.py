@@ -89,6 +89,9 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
         dashboard: Whether it opens the read-only dashboard. An `operator_domain` implies that.
         https_key: The public key derived from the HTTPS password. If empty, the token works only on a LAN.
         sliding: Whether it stays valid for `IDLE_LIFETIME_S` after each use.
+        https_only: Whether its LAN password is refused outside a VPN. It is False if the issuer has asked for
+            an unencrypted token, and None if colla 0.2 issued it. An older node may ignore this, because the
+            holder got that password only for a VPN, and no gateway accepts the other one over HTTP.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -100,6 +103,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     dashboard: bool = False
     https_key: bytes = b""
     sliding: bool = False
+    https_only: bool | None = None
 
 
 class TokenRenewalBody(msgspec.Struct, frozen=True):
@@ -199,6 +203,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         operator_domain: The domain at which it may make changes in the dashboard, or "".
         dashboard: Whether it opens the read-only dashboard.
         https_key: The public key derived from the HTTPS password.
+        https_only: Whether its LAN password is refused outside a VPN.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -210,6 +215,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     operator_domain: str = ""
     dashboard: bool = False
     https_key: bytes = b""
+    https_only: bool | None = None
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -505,6 +511,7 @@ class AccessTokens:
                 request.dashboard,
                 request.https_key,
                 sliding=request.lifetime_s is None,
+                https_only=request.https_only,
             )
         )
         self._writes.submit_for_request(
