@@ -42,7 +42,7 @@ from colla.cli.output import (
 from colla.cli.restore import wait_until_serving
 from colla.cli.snapshot_selection import parse_time
 from colla.client.client import Client
-from colla.files.text_files import decode_text, read_stdin_lines
+from colla.files.text_files import read_stdin_lines, read_text_file
 from colla.model.errors import CollaError
 
 ID_CHARS = 8
@@ -78,7 +78,7 @@ def _read_key(key_file: str) -> str:
     if key_file == "-":
         key = next(read_stdin_lines(), "").strip()
     else:
-        key = decode_text(Path(key_file).read_bytes(), "replace").strip()
+        key = read_text_file(Path(key_file), "replace", allow_pipe=True).strip()
     if not key:
         raise CollaError("bad_usage", "The backup key is empty.", "Check the value of --key-file.")
     return key

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from colla.api.local_node import LocalNodeInfo
 from colla.api.losses import Loss
 from colla.api.paths import NEW_GROUP_PREFIX, list_group_directories
-from colla.api.recovery import FILE_BYTES_MAX, RecoveryFile, decode_recovery_file
+from colla.api.recovery import RecoveryFile, decode_recovery_file
 from colla.cli import up
 from colla.cli.autostart import offer_autostart
 from colla.cli.command import YesOption
@@ -34,7 +34,7 @@ from colla.cli.contribution import InitialOptions, choose_contribution, inspect_
 from colla.cli.recovery import read_recovery_file
 from colla.cli.removal import advise_on_stopped_apps, confirm_replacement, leave_for_replacement
 from colla.client.client import Client
-from colla.files.text_files import decode_text, read_stdin_lines
+from colla.files.text_files import read_stdin_lines, read_text_file
 from colla.host import service_units
 from colla.host.installation import find_user_installation
 from colla.model.contribution import NO_CONTRIBUTION
@@ -142,8 +142,8 @@ def _read_file(path: Path) -> str | RecoveryFile:
     """Return the recovery file at `path`, or the join token of an invite there. Raises the former's error."""
     from colla.node.storage.group_directory import extract_join_token
 
-    with suppress(CollaError, OSError), path.open("rb") as stream:
-        return extract_join_token(decode_text(stream.read(FILE_BYTES_MAX), "replace").splitlines())
+    with suppress(CollaError):
+        return extract_join_token(read_text_file(path, "replace", allow_pipe=True).splitlines())
     return read_recovery_file(path)
 
 

@@ -12,11 +12,11 @@ from typing import Annotated
 
 import typer
 
-from colla.api.recovery import FILE_BYTES_MAX, FILE_HINT, RecoveryFile, decode_recovery_file
+from colla.api.recovery import FILE_HINT, RecoveryFile, decode_recovery_file
 from colla.cli.command import YesOption
 from colla.cli.context import CommandContext
 from colla.client.client import Client
-from colla.files.text_files import decode_text
+from colla.files.text_files import TextFileError, read_text_file
 from colla.model.errors import CollaError
 from colla.platforms.files import create_private_file, is_private_file, sync_directory, sync_file
 
@@ -26,11 +26,9 @@ FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The recovery
 def read_recovery_file(path: Path) -> RecoveryFile:
     """Read a recovery file. Raises `CollaError` as `decode_recovery_file` does."""
     try:
-        with path.open("rb") as stream:
-            text = decode_text(stream.read(FILE_BYTES_MAX), "replace")
-    except OSError as error:
-        message = f"{path} cannot be read: {error.strerror}."
-        raise CollaError("bad_recovery_file", message, FILE_HINT) from None
+        text = read_text_file(path, "replace", allow_pipe=True)
+    except TextFileError as error:
+        raise CollaError("bad_recovery_file", error.message, FILE_HINT) from None
     return decode_recovery_file(text, path)
 
 

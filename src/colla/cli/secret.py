@@ -23,12 +23,10 @@ from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_stored_on, format_time
 from colla.cli.unpersisted import confirm_discarding
 from colla.client.client import Client
-from colla.files.text_files import decode_text
+from colla.files.text_files import STDIN_NAME, read_text_file, read_text_stream
 from colla.model.errors import CollaError
 from colla.model.service import check_secret_name
 from colla.project.dotenv import parse_literal_dotenv
-
-FILE_BYTES_MAX = 1 << 20
 
 
 async def set_secrets(
@@ -175,50 +173,31 @@ def read_secret_values(names: list[str], file: Path | None, env_file: Path | Non
         env_file: A file of `NAME=VALUE` lines.
 
     Raises:
-        CollaError: `bad_usage`, `unreadable` or `bad_secret_name`.
+        CollaError: `bad_usage`, `unreadable`, `too_large` or `bad_secret_name`.
     """
     for name in names:
         check_secret_name(name)
     if env_file is not None:
         if names or file is not None:
             raise _build_usage_error("--env-file cannot be combined with NAME or --file.")
-        return _parse_env(_read_file(env_file), env_file)
+        return _parse_env(read_text_file(env_file, allow_pipe=True), env_file)
     if not names:
         raise _build_usage_error("The name of the secret is missing.")
     if file is not None:
         if len(names) > 1:
             raise _build_usage_error("--file sets exactly one secret, but several names were given.")
-        return {names[0]: _strip_final_newline(_read_file(file))}
+        return {names[0]: _strip_final_newline(read_text_file(file, keep_line_endings=True, allow_pipe=True))}
     if sys.stdin.isatty():
         import getpass
 
         return {name: getpass.getpass(f"{name}: ", stream=sys.stderr) for name in names}
     if len(names) > 1:
         raise _build_usage_error("stdin can provide only one secret, but several names were given.")
-    return {names[0]: _strip_final_newline(_decode_secret(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
+    return {names[0]: _strip_final_newline(read_text_stream(sys.stdin.buffer, STDIN_NAME))}
 
 
 def _build_usage_error(message: str) -> CollaError:
     return CollaError("bad_usage", message, "For example: colla secret set shop DATABASE_URL")
-
-
-def _read_file(path: Path) -> str:
-    try:
-        with path.open("rb") as opened:
-            return _decode_secret(opened.read(FILE_BYTES_MAX), str(path))
-    except OSError as error:
-        raise CollaError(
-            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its path and permissions."
-        ) from None
-
-
-def _decode_secret(data: bytes, source: str) -> str:
-    try:
-        return decode_text(data)
-    except UnicodeDecodeError:
-        raise CollaError(
-            "unreadable", f"{source} is not UTF-8 text.", "Encode it first, for example with base64."
-        ) from None
 
 
 def _strip_final_newline(text: str) -> str:

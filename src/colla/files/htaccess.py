@@ -16,7 +16,7 @@ because what it covers is public. `project/php_router.py` applies the same rules
 Invariants:
 - A pattern that cannot be compiled matches every name.
 - The patterns are untrusted regular expressions, so they run only in a child process with a time limit. That
-  process executes this file, which therefore uses only the standard library.
+  process executes this file, so only `scan` may import more than the standard library.
 
 Source: Apache HTTP Server 2.4, mod_authz_core, mod_access_compat, mod_rewrite, mod_alias and "Configuration
 Sections".
@@ -24,7 +24,6 @@ Sections".
 
 from __future__ import annotations
 
-import codecs
 import fnmatch
 import json
 import os
@@ -91,11 +90,23 @@ def scan(root: Path) -> HtaccessReport:
         OSError: A file cannot be read, or the evaluation takes longer than `SCAN_S_MAX` seconds.
         ScanCrashedError: This module has a bug.
     """
-    if not any(FILE_NAME in names for _, _, names in os.walk(root)):
+    from colla.files.text_files import GENERATED_BYTES_MAX, TextFileError, read_text_file
+
+    files = filter(os.path.lexists, (Path(place, FILE_NAME) for place, _, _ in os.walk(root)))
+    try:
+        texts = {
+            file.relative_to(root).as_posix(): read_text_file(file, "replace", bytes_max=GENERATED_BYTES_MAX)
+            for file in files
+        }
+    except TextFileError as error:
+        raise OSError(error.message.removesuffix(".")) from None
+    if not texts:
         return HtaccessReport(frozenset(), {}, {})
     command = [sys.executable, "-IS", __file__, str(root.resolve())]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=SCAN_S_MAX, check=False)
+        done = subprocess.run(
+            command, input=json.dumps(texts), capture_output=True, text=True, timeout=SCAN_S_MAX, check=False
+        )
     except subprocess.TimeoutExpired:
         raise OSError(f"matching their patterns took longer than {SCAN_S_MAX:.0f} s") from None
     if done.returncode == 1:  # Python exits with this after a traceback.
@@ -113,7 +124,9 @@ def is_denied(denied: frozenset[str], path: str) -> bool:
     return path in denied
 
 
-def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]], dict[str, list[str]]]:
+def _evaluate(
+    root: Path, texts: dict[str, str]
+) -> tuple[list[str], dict[str, list[str]], dict[str, list[str]]]:
     denied = list[str]()
     ignored = dict[str, list[str]]()
     closed = dict[str, list[str]]()
@@ -122,8 +135,10 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]], dict[str, li
     while pending:
         prefix, matchers = pending.pop()
         if os.path.lexists(file := root / prefix / FILE_NAME):
+            if prefix + FILE_NAME not in texts:
+                raise OSError(f"{file} appeared while the files were read")
             rules = _RuleParser()
-            scopes = rules.parse(_read_text(file))
+            scopes = rules.parse(texts[prefix + FILE_NAME])
             ignored |= {prefix + FILE_NAME: list(rules.ignored)} if rules.ignored else {}
             closed |= {prefix + FILE_NAME: list(rules.closed)} if rules.closed else {}
             denied += [prefix.rstrip("/")] if "" in scopes else []
@@ -140,13 +155,6 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]], dict[str, li
     targets = {link: os.path.relpath(os.path.realpath(root / link), root) for link in links}
     denied += [link for link, target in targets.items() if is_denied(direct, target)]
     return denied, dict(sorted(ignored.items())), dict(sorted(closed.items()))
-
-
-def _read_text(file: Path) -> str:
-    """Read a file like `text_files.decode_text`, which this script cannot import."""
-    with file.open("rb") as stream:
-        is_utf16 = stream.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    return file.read_text("utf-16" if is_utf16 else "utf-8-sig", "replace")
 
 
 class _Section(NamedTuple):
@@ -318,7 +326,7 @@ def _compile(scope: str, prefix: str) -> _PathMatcher:
 
 if __name__ == "__main__":
     try:
-        json.dump(_evaluate(Path(sys.argv[1])), sys.stdout)
+        json.dump(_evaluate(Path(sys.argv[1]), json.load(sys.stdin)), sys.stdout)
     except OSError as error:
         print(error, file=sys.stderr)
         sys.exit(EXIT_UNREADABLE)

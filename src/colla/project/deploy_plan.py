@@ -27,7 +27,7 @@ import msgspec
 from colla.api.services import DISCARD_GRANT, NARROW_GRANT, OLD_NODES_GRANT, ONE_COPY_GRANT, DeployRequest
 from colla.api.volumes import InitialImportSource
 from colla.files.source_files import read_head, resolve_inside, walk
-from colla.files.text_files import decode_text
+from colla.files.text_files import parse_toml, read_text_file
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER
@@ -1026,19 +1026,14 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _read_toml(directory: Path) -> dict[str, Any]:
-    table: dict[str, Any] = msgspec.toml.decode(decode_text((directory / SETTINGS_NAME).read_bytes()))
-    return table
+    return parse_toml(read_text_file(directory / SETTINGS_NAME))
 
 
 def _read_settings(directory: Path) -> CollaTomlSettings:
     path = directory / SETTINGS_NAME
     try:
         return msgspec.convert(_read_toml(directory), CollaTomlSettings)
-    except OSError as error:
-        raise CollaError(
-            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
-        ) from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (ValueError, msgspec.ValidationError) as error:
         from colla.project.file_diagnosis import suggest_toml_fix
 
         hint = suggest_toml_fix(str(error), CollaTomlSettings)

@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from colla.files.text_files import TextFileError, read_text_file
 from colla.host import engine_images
 from colla.host.bundle import get_local_platform
 from colla.http.destinations import is_internal_host
@@ -324,11 +325,9 @@ def build_image(
     usual = "Containerfile" if (context / "Containerfile").exists() else "Dockerfile"
     recipe = context / (dockerfile or usual)
     try:
-        text = recipe.read_text("utf-8-sig", "surrogateescape")
-    except OSError as error:
-        raise CollaError(
-            "image_not_built", f"{recipe} cannot be read: {error.strerror}.", "Check its path."
-        ) from None
+        text = read_text_file(recipe, "surrogateescape")
+    except TextFileError as error:
+        raise CollaError("image_not_built", error.message, error.hint) from None
     # The tag marks the image as colla's, which lets a node prune it later.
     repository = engine_images.get_build_repository(
         repr((recipe.resolve(), context.resolve(), target, platform))

@@ -17,15 +17,14 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.files.text_files import decode_text
+from colla.files.text_files import read_table, read_text_file, read_text_head
 from colla.model.errors import CollaError
 from colla.model.service import PROCESS_NAME_PATTERN
 from colla.project.php_router import ROUTER_NAME, render_router
 
 MIB: Final = 1 << 20
-SOURCE_BYTES_MAX: Final = 1 << 20
 SOURCES_MAX: Final = 200
-"""The most source files that are read from a directory. Each is read up to `SOURCE_BYTES_MAX`."""
+"""The most source files that are read from a directory."""
 
 
 class BuildSteps(msgspec.Struct, frozen=True):
@@ -98,10 +97,11 @@ def read_procfile(path: Path) -> dict[str, str]:
     """Return the commands of a Procfile by process type, in the file's order. A missing file has none.
 
     Raises:
-        CollaError: `bad_procfile` for a line that is not `TYPE: COMMAND`, or that repeats a type.
+        CollaError: `bad_procfile` for a line that is not `TYPE: COMMAND`, or that repeats a type, or
+            an error of `read_text_file`.
     """
     commands: dict[str, str] = {}
-    for number, line in enumerate(_read_prefix(path).splitlines(), 1):
+    for number, line in enumerate(read_text_file(path).split("\n") if path.exists() else (), 1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         kind, _, command = (part.strip() for part in line.partition(":"))
@@ -127,14 +127,6 @@ def _detect_procfile(path: Path) -> RunRecipe:
         message = f"{path} has neither a line `web: COMMAND` nor a worker."
         raise CollaError("not_recognized", message, "Add one, or pass --command.")
     return RunRecipe(web, "Procfile", True)
-
-
-def _read_prefix(path: Path) -> str:
-    """Return the text of the first `SOURCE_BYTES_MAX` bytes of a file, or "" if it does not exist."""
-    if not path.is_file():
-        return ""
-    with path.open("rb") as file:
-        return decode_text(file.read(SOURCE_BYTES_MAX), "replace").replace("\r\n", "\n")
 
 
 # -- Python
@@ -201,12 +193,14 @@ if apps.is_installed("django.contrib.staticfiles"):
 
 def _detect_python(directory: Path, top_level: frozenset[str]) -> list[RunRecipe]:
     named = re.search(
-        r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""", _read_prefix(directory / "manage.py")
+        r"""DJANGO_SETTINGS_MODULE["'],\s*["']([\w.]+)""", read_text_head(directory / "manage.py")
     )
     if named:
         extra_files = {"colla_django.py": DJANGO_START.format(settings=named[1])}
         line = f"{GUNICORN} colla_django:application"
-        localhost_only = "ALLOWED_HOSTS = []" in _read_prefix(directory / f"{named[1].replace('.', '/')}.py")
+        localhost_only = "ALLOWED_HOSTS = []" in read_text_head(
+            directory / f"{named[1].replace('.', '/')}.py"
+        )
         return [
             RunRecipe(
                 line,
@@ -221,11 +215,11 @@ def _detect_python(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
             )
         ]
     paths = _list_sources(directory, "py")
-    imported = {name for path in paths for name in _imports(_read_prefix(directory / path))}
+    imported = {name for path in paths for name in _imports(read_text_head(directory / path))}
     found = {
         path: recipe
         for path in paths
-        if (recipe := _detect_python_app(path, _read_prefix(directory / path), imported))
+        if (recipe := _detect_python_app(path, read_text_head(directory / path), imported))
     }
     scripts: list[str] = [name for name in PYTHON_ENTRY_FILES if name in top_level]
     best = [path for path in found if _rank(path) == min(map(_rank, found))]
@@ -233,7 +227,7 @@ def _detect_python(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
     server_scripts = [
         name
         for name in scripts
-        if Path(name) not in found and SERVER_CALL.search(_read_prefix(directory / name))
+        if Path(name) not in found and SERVER_CALL.search(read_text_head(directory / name))
     ]
     if best and not server_scripts:
         return [found[path] for path in best]
@@ -373,7 +367,7 @@ def _detect_node(directory: Path, top_level: frozenset[str]) -> Iterator[RunReci
     if start and not (builds and SITE_BUILD_TOOL.search(start)):
         memory_bytes = (512 if start.startswith(("next", "nuxt")) else 256) * MIB
         yield RunRecipe(start, "package.json", start.startswith("node "), build, memory_bytes=memory_bytes)
-    elif name := next((name for name in names if _starts_server(_read_prefix(directory / name))), ""):
+    elif name := next((name for name in names if _starts_server(read_text_head(directory / name))), ""):
         yield RunRecipe(f"node {shlex.quote(name)}", name, True, build, memory_bytes=256 * MIB)
     elif builds and (SITE_BUILD_TOOL.search(builds) or "index.html" not in top_level):
         output = "build" if "react-scripts" in builds or "docusaurus" in builds else "dist"
@@ -388,13 +382,7 @@ def _starts_server(text: str) -> bool:
 
 def _read_package_json(directory: Path) -> dict[str, Any]:
     path = directory / "package.json"
-    try:
-        package: Any = json.loads(_read_prefix(path) or "{}")
-    except ValueError as error:
-        raise CollaError(
-            "unreadable", f"{path} cannot be read: {error}.", "Correct the file, and deploy again."
-        ) from None
-    return package if isinstance(package, dict) else {}
+    return read_table(path) if path.exists() else {}
 
 
 def _list_dependencies(package: dict[str, Any]) -> list[str]:
@@ -484,7 +472,7 @@ def detect_persistent_writes(directory: Path, command: tuple[str, ...]) -> tuple
     texts = [
         " ".join(command),
         json.dumps(_list_dependencies(_read_package_json(directory))),
-        *(_read_prefix(directory / path) for path in sources),
+        *(read_text_head(directory / path) for path in sources),
     ]
     if any("COLLA_DATA" in text for text in texts):
         return "It reads $COLLA_DATA", "/data"

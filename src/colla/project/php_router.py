@@ -13,13 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from colla.files import htaccess
-from colla.files.source_files import read_head
-from colla.files.text_files import decode_text
+from colla.files.text_files import read_text_file
 
 ROUTER_NAME: Final = ".colla-router.php"
 INI_NAME: Final = ".colla-php.ini"
 USER_INI_NAME: Final = ".user.ini"
-USER_INI_BYTES_MAX: Final = 1 << 20
 SERVER_VARIABLES: Final = {"PHP_CLI_SERVER_WORKERS": "8", "PHPRC": INI_NAME}
 _INI: Final = """; Added by colla: its defaults, followed by the .user.ini of the document root.
 display_errors = 0
@@ -242,5 +240,5 @@ def find_document_root(directory: Path, command: tuple[str, ...]) -> Path | None
 def render_ini(root: Path) -> dict[str, str]:
     """Return PHP's settings as file name -> content. The built-in server itself reads no `.user.ini`."""
     path = root / USER_INI_NAME
-    own = read_head(path, USER_INI_BYTES_MAX) if path.exists() else b""
-    return {INI_NAME: _INI + decode_text(own, "replace")}
+    own = read_text_file(path, "replace") if path.is_file() and not path.is_symlink() else ""
+    return {INI_NAME: _INI + own}

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
-import tomllib
 from pathlib import Path
 from typing import Any, Final
 
-from colla.files.text_files import decode_text
+from colla.files.source_files import read_head
+from colla.files.text_files import read_optional_table
 from colla.model.command_words import SCRIPT_BYTES_MAX, list_script_programs, list_service_programs
 from colla.model.errors import CollaError
 from colla.model.runtimes import ANY_VERSION, RUNTIME_TITLES, parse_range
 from colla.model.service import Specification
 
-MANIFEST_BYTES_MAX: Final = 1 << 20
 VERSION_FIELDS: Final = {
     "node": ("package.json", "engines", "node"),
     "bun": ("package.json", "engines", "bun"),
@@ -36,7 +34,7 @@ def find_required_runtimes(
     for program in list_service_programs(specification):
         local = project / (program if "/" in program else f"node_modules/.bin/{program}")
         if not program.startswith("/") and local.is_file():
-            programs += list_script_programs(_read(local, SCRIPT_BYTES_MAX))
+            programs += list_script_programs(read_head(local.resolve(), SCRIPT_BYTES_MAX))
         elif _read_field(project, "package.json", "dependencies", program):
             programs += [] if program in RUNTIME_TITLES else ["node"]  # The build will install it.
         else:
@@ -64,19 +62,8 @@ def check_runtimes(runtimes: dict[str, str]) -> dict[str, str]:
     return runtimes
 
 
-def _read(path: Path, bytes_max: int) -> bytes:
-    if not path.is_file():
-        return b""
-    with path.open("rb") as file:
-        return file.read(bytes_max)
-
-
 def _read_field(project: Path, file: str, *keys: str) -> str:
-    text = decode_text(_read(project / file, MANIFEST_BYTES_MAX), "replace")
-    try:
-        value: Any = tomllib.loads(text) if file.endswith(".toml") else json.loads(text)
-    except ValueError, RecursionError:
-        return ""  # The file is missing, or the tool that needs it reports the mistake.
+    value: Any = read_optional_table(project / file)
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value.strip() if isinstance(value, str) else ""

@@ -10,15 +10,20 @@ Invariant: uv cannot run a package's code in the environment from `make_resolver
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
-import tomllib
 import urllib.parse
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from colla.files.text_files import (
+    GENERATED_BYTES_MAX,
+    TEXT_BYTES_MAX,
+    TextFileError,
+    read_table,
+    read_text_file,
+)
 from colla.http.destinations import is_internal_host
 from colla.project.grants import GrantRequest, request_build, request_read
 
@@ -62,18 +67,17 @@ def _read_uv_settings(project: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
             if not path.is_file():
                 continue
             try:
-                table = tomllib.loads(path.read_text("utf-8-sig"))
+                table = read_table(path)
                 yield path, dict(table if path.name == "uv.toml" else table.get("tool", {}).get("uv", {}))
-            except OSError, ValueError, TypeError, AttributeError:
+            except TextFileError, ValueError, TypeError, AttributeError:
                 # uv accepts a newer version of TOML, so it may find any setting there.
                 yield path, dict.fromkeys(_UNSAFE_SETTINGS)
 
 
-def _read_requirements(path: Path) -> str:
-    """Return a file's text as uv reads it, with continuation lines joined."""
-    with path.open("rb") as file:
-        is_utf16 = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    return path.read_text("utf-16" if is_utf16 else "utf-8-sig", "replace").replace("\\\n", " ")
+def read_requirements(path: Path) -> str:
+    """Return a file's text as uv reads it, with continuation lines joined. Raises `TextFileError`."""
+    bytes_max = GENERATED_BYTES_MAX if path.suffix == ".lock" else TEXT_BYTES_MAX
+    return read_text_file(path, "replace", bytes_max=bytes_max).replace("\\\n", " ")
 
 
 def request_sources(project: Path, source: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
@@ -89,7 +93,7 @@ def request_sources(project: Path, source: Path, grants: Collection[str]) -> Ite
         if path != source and (outside := list(request_read(path, project, grants))):
             yield from outside
             continue
-        text = _read_requirements(path)
+        text = read_requirements(path)
         is_toml = path.suffix == ".toml" and path.parent == project
         if _EDITABLE.search(text) and (path == source or not is_toml):
             yield request_build(f"the code of the editable packages in {path.name}")

@@ -6,12 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
-from colla.files.source_files import read_head
-from colla.model.errors import DECODE_ERRORS
+from colla.files.text_files import read_optional_table
 from colla.model.service import Specification
-from colla.project.frameworks import SOURCE_BYTES_MAX, BuildSteps
+from colla.project.frameworks import BuildSteps
 
 DOCKERFILE_HINT: Final = "Install them on the nodes, or deploy with a Dockerfile."
 JOBS_HINT: Final = "Add them under [jobs] in colla.toml."
@@ -45,7 +42,7 @@ APP_JSON_HINTS: Final = {
 def list_unmet_requests(
     project: Path, specification: Specification, build: BuildSteps | None
 ) -> Iterator[str]:
-    """Yield a warning for each request that the service does not meet. Raises `CollaError` (`unreadable`)."""
+    """Yield a warning for each request that the service does not meet. Raises `CollaError` (`too_large`)."""
     if specification.environment in ("process", "container"):
         manifest = _read_table(project / "app.json")
         for key in filter(manifest.get, APP_JSON_HINTS):
@@ -90,8 +87,6 @@ def _describe_skipped_scripts(
 
 def _read_table(path: Path, key: str = "") -> dict[str, Any]:
     """Return the object in a JSON file, or the one under its `key`. Any other content asks for nothing."""
-    try:
-        table = msgspec.json.decode(read_head(path, SOURCE_BYTES_MAX) if path.exists() else b"{}", type=dict)
-        return msgspec.convert(table.get(key, {}) if key else table, dict[str, Any])
-    except DECODE_ERRORS:
-        return {}
+    table = read_optional_table(path)
+    found = table.get(key) if key else table
+    return found if isinstance(found, dict) else {}

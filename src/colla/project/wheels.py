@@ -20,7 +20,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -31,7 +30,7 @@ from typing import Final
 
 import msgspec
 
-from colla.files.text_files import decode_text
+from colla.files.text_files import read_table
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
@@ -41,6 +40,7 @@ from colla.project.grants import BUILD, request_build, require_grants
 from colla.project.requirement_sources import (
     BUILD_BLOCKER,
     make_resolver_environment,
+    read_requirements,
     request_package,
     request_settings,
     request_sources,
@@ -188,7 +188,8 @@ def find_package_requirements(
         server: A server package that the start command needs, such as gunicorn, which is added.
 
     Raises:
-        CollaError: `bad_colla_toml` for an unknown platform, `unreadable` or `packages_missing`.
+        CollaError: `bad_colla_toml` for an unknown platform, `unreadable`, `too_large` or
+            `packages_missing`.
     """
     if DIRECTORY in top_level:
         return None
@@ -235,23 +236,13 @@ def _list_installed(environment: Path, directory: Path) -> dict[str, str]:
     return found
 
 
-def _read_text(path: Path) -> str:
-    return decode_text(path.read_bytes(), "replace").replace("\r\n", "\n")
-
-
 def _lists_packages(path: Path) -> bool:
-    try:
-        text = _read_text(path)
-        if path.name == "uv.lock":
-            return (path.parent / "pyproject.toml").is_file()
-        if path.name == "pyproject.toml":
-            return bool(tomllib.loads(text).get("project", {}).get("dependencies"))
-    except OSError as error:
-        raise CollaError(
-            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
-        ) from None
-    except tomllib.TOMLDecodeError as error:
-        raise CollaError("unreadable", f"{path} is invalid: {error}.", "Correct that line.") from None
+    if path.name == "pyproject.toml":
+        project = read_table(path).get("project")
+        return isinstance(project, dict) and bool(project.get("dependencies"))
+    text = read_requirements(path)
+    if path.name == "uv.lock":
+        return (path.parent / "pyproject.toml").is_file()
     return any(line.partition("#")[0].strip() for line in text.splitlines())
 
 
@@ -428,7 +419,7 @@ def _list_allowed_hashes(
     if not hashes or not requirements.extra_packages:
         return hashes
     named = re.sub(r"[-_.]+", "[-_.]+", package.name)
-    return hashes if re.search(rf"(?im)^{named}\b", _read_text(source)) else frozenset()
+    return hashes if re.search(rf"(?im)^{named}\b", read_requirements(source)) else frozenset()
 
 
 def _pin_versions(
@@ -521,7 +512,7 @@ def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path,
         path = temporary / "installed.txt"
         path.write_text("\n".join(lines))
     if name == "uv.lock":
-        path = temporary / "requirements.txt"
+        path = temporary / "requirements.lock"
         arguments = ["export", "--frozen", "--no-dev", "--no-emit-project", "--format", "requirements-txt"]
         _run(
             [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)],
@@ -531,7 +522,7 @@ def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path,
         )
     if path.suffix == ".toml":
         return path, frozenset()
-    return path, frozenset(_HASH.findall(_read_text(path).replace("\\\n", " ")))
+    return path, frozenset(_HASH.findall(read_requirements(path)))
 
 
 def _resolve(

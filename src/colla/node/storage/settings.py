@@ -16,10 +16,10 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
-from colla.files.text_files import decode_text
+from colla.files.text_files import TextFileError, parse_toml, read_text_file
 from colla.gateway.load_control import PublicGatewaySettings
 from colla.model.contribution import ISOLATIONS, LAN_ADDRESS, NO_CONTRIBUTION, Contribution
-from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.errors import CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
 from colla.node.storage.directory_version import (
@@ -122,7 +122,7 @@ def read_settings(directory: Path) -> NodeSettings:
     # The settings are read first, so this check protects all other files.
     check_directory_version(directory)
     try:
-        table = msgspec.toml.decode(decode_text(path.read_bytes()))
+        table = parse_toml(read_text_file(path))
         # The owner may have deleted the key. Only the first format had no version in either file.
         default = SETTINGS_VERSION if (directory / DIRECTORY_VERSION_NAME).exists() else 1
         found = msgspec.convert(table.pop(FORMAT_VERSION_KEY, default), int)
@@ -130,16 +130,19 @@ def read_settings(directory: Path) -> NodeSettings:
             check_format_version(path, found, SETTINGS_VERSION, advise_on_old_directory(directory))
         _check_known_names(path, table)
         return msgspec.convert(table, NodeSettings)
-    except FileNotFoundError:
-        raise CollaError(
-            "no_group",
-            f"There is no group in {directory}.",
-            "Run `colla group create NAME` or `colla join` first.",
-        ) from None
-    except OSError as error:
-        hint = LOST_FILE_HINT if error.errno == errno.EIO else "Check its owner and permissions."
-        raise CollaError("bad_settings", f"{path} cannot be read: {error.strerror}.", hint) from None
-    except DECODE_ERRORS as error:
+    except TextFileError as error:
+        cause = error.__cause__
+        if isinstance(cause, FileNotFoundError):
+            hint = "Run `colla group create NAME` or `colla join` first."
+            raise CollaError("no_group", f"There is no group in {directory}.", hint) from None
+        if not isinstance(cause, OSError):
+            hint = f"Correct it if you can. {LOST_FILE_HINT}"
+        elif cause.errno == errno.EIO:
+            hint = LOST_FILE_HINT
+        else:
+            hint = "Check its owner and permissions."
+        raise CollaError("bad_settings", error.message, hint) from None
+    except (ValueError, msgspec.ValidationError) as error:
         hint = f"Correct that line if you can. {LOST_FILE_HINT}"
         raise CollaError("bad_settings", f"{path} is invalid: {error}.", hint) from None
 

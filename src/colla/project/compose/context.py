@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.files.text_files import decode_text
+from colla.files.text_files import TextFileError, read_text_file
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.service import SettingOrigins, Specification
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions
@@ -24,7 +24,6 @@ from colla.project.grants import GrantRequest, request_read
 from colla.project.sizes import parse_size
 
 YamlMapping = dict[str, Any]
-FILE_BYTES_MAX: Final = 1 << 20
 PATH_BYTES_MAX = 2048
 NAME_BYTES_MAX = 255
 EXTENSION_KEY: Final = "x-colla"
@@ -190,20 +189,14 @@ class ComposeContext:
         """Return the content of a text file.
 
         Raises:
-            ComposeValueError: The file is missing, unreadable, not text, or larger than `FILE_BYTES_MAX`.
+            ComposeValueError: The file is missing, unreadable, not text, or too large.
         """
         try:
-            with path.open("rb") as file:
-                data = file.read(FILE_BYTES_MAX + 1)
-            if len(data) > FILE_BYTES_MAX:
-                raise ComposeValueError(f"{self.display_path(path)} is too large")
-            return decode_text(data)
-        except FileNotFoundError:
-            raise self.missing_file_error(path) from None
-        except OSError as error:
-            raise ComposeValueError(f"{self.display_path(path)} cannot be read ({error.strerror})") from None
-        except UnicodeDecodeError:
-            raise ComposeValueError(f"{self.display_path(path)} is not UTF-8 text") from None
+            return read_text_file(path, keep_line_endings=True)
+        except TextFileError as error:
+            if isinstance(error.__cause__, FileNotFoundError):
+                raise self.missing_file_error(path) from None
+            raise ComposeValueError(f"{self.display_path(path)} {error.problem}") from None
 
     def missing_file_error(self, path: Path) -> ComposeValueError:
         """Return the error for a missing file. It suggests copying an example file if there is one."""

@@ -23,8 +23,8 @@ from msgspec.structs import replace
 
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
-from colla.files.source_files import copy_tree, read_head
-from colla.files.text_files import decode_text
+from colla.files.source_files import copy_tree
+from colla.files.text_files import read_text_file
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.encrypted_variables import OVERHEAD_BYTES, list_values
 from colla.model.errors import CollaError, ErrorDetail
@@ -68,7 +68,6 @@ from colla.project.compose.containers import (
 )
 from colla.project.compose.context import (
     EXTENSION_KEY,
-    FILE_BYTES_MAX,
     UNKNOWN_KEY_MESSAGE,
     ComposeContext,
     ComposeInputs,
@@ -665,8 +664,7 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
         return
 
     def read(*paths: Path) -> str:
-        data = next((read_head(path.resolve(), FILE_BYTES_MAX) for path in paths if path.is_file()), b"")
-        return decode_text(data, "replace")
+        return next((read_text_file(path, "replace") for path in paths if path.is_file()), "")
 
     context = image.context
     recipe = image.dockerfile
