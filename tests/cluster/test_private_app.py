@@ -28,7 +28,7 @@ from colla.api.invites import InviteRequest
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
 CONTRIBUTION = replace(DEFAULT_CONTRIBUTION, unsandboxed=True)  # The machine may lack resource limits.
-PLACES = ("files", "image", "volume", "variable", "secret", "request", "log", "crash")
+PLACES = ("files", "image", "volume", "variable", "secret", "request", "log", "crash", "key", "value")
 MAIN = b"""
 : > /run/log
 /bin/busybox tail -f /run/log &
@@ -158,7 +158,12 @@ async def test_no_part_of_a_private_app_reaches_an_outside_member_or_a_guest(tmp
         await eventually(has_two_copies, "both nodes of the audience have the volume")
         await fetch(anna, f"/crash/{markers['crash']}")
         log += await eventually(lambda: read_log("crash"), "the app has crashed")
-        assert set(find_markers(markers, [("owner", (page + log).encode())])) == set(PLACES)
+        key = f".services/{(await anna.ask(lambda client: client.get_service('diary'))).id}/{markers['key']}"
+        (value := anna.user_directory / "value").write_text(markers["value"])
+        await anna.ask(lambda client: client.put_object(value, key))
+        listed = await anna.ask(lambda client: client.list_objects(".services/"))
+        seen = page + log + listed[0].name + value.read_text()
+        assert set(find_markers(markers, [("owner", seen.encode())])) == set(PLACES)
         await assert_no_leak("the crash")
 
         await wait_for_page(anna, markers["volume"])
@@ -183,6 +188,9 @@ async def test_no_part_of_a_private_app_reaches_an_outside_member_or_a_guest(tmp
         await ben.ask(lambda client: client.set_audience("diary", ["anna"]))
         await wait_for_page(anna, markers["volume"])
         await assert_no_leak("the rollback and the transfer")
+        assert [entry.name for entry in await ben.ask(lambda client: client.list_objects(".services/"))] == [
+            key
+        ]
 
         # The same search finds a leak, which the new owner plants by allowing every node.
         await ben.ask(lambda client: client.set_allowed_nodes("diary", ["any"]))

@@ -47,6 +47,7 @@ from colla.core.objects.names import ObjectNames, register_names
 from colla.core.objects.references import ObjectReferences
 from colla.core.objects.repository import DiskShares, RepositoryAgent
 from colla.core.objects.requests import ObjectRequests
+from colla.core.objects.service_keys import ServiceKeyring
 from colla.core.objects.service_objects import ServiceObjects
 from colla.core.presence.anomalies import ClockSkewDetector
 from colla.core.presence.failure_detector import HolePunchCoordinator
@@ -213,7 +214,10 @@ class ObjectSubsystems:
         config = context.config.copies
         record_set = shared.record_set
         self.holdings = holdings
-        self.names = ObjectNames(record_set, shared.membership, shared.catalog, record_set.quarantine)
+        self.keyring = ServiceKeyring(context.identity, record_set)
+        self.names = ObjectNames(
+            record_set, shared.membership, shared.catalog, record_set.quarantine, self.keyring.unseal
+        )
         references = ObjectReferences(
             record_set, shared.membership, shared.catalog, self.names, members.releases.list_objects
         )
@@ -225,7 +229,7 @@ class ObjectSubsystems:
         self.repository = RepositoryAgent(
             context, references, holdings, self.placer, self.counter, collector, self.shares, self.access
         )
-        self.programs = ServiceObjects(context, record_set, self.names, shared.writes)
+        self.programs = ServiceObjects(context, record_set, self.names, self.keyring, shared.writes)
         self.requests = ObjectRequests(
             context,
             holdings,

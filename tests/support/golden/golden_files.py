@@ -27,6 +27,7 @@ from colla.core.members.public_relays import PublicRelaysBody
 from colla.core.members.releases import ReleaseBody
 from colla.core.messaging.group_events import ApplicationEventBody, AuditRecord, GroupEvent
 from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, MessageReceipt
+from colla.core.messaging.sealed_events import SealedEventBody
 from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.presence.last_seen import StoredUptime
@@ -131,6 +132,7 @@ _TYPES: dict[str, Any] = {
     "record/service-key": names.ServiceKeyGrant,
     "record/closed-log": names.FrontierClosureBody,
     "record/application-event": ApplicationEventBody,
+    "record/sealed-event": SealedEventBody,
     "record/group-event": GroupEvent,
     "record/message": MessageEnvelope,
     "record/message-content": MessageContent,

@@ -53,6 +53,7 @@ from colla.core.members.requests import (
     SetMemberRole,
 )
 from colla.core.messaging.journal import LongPolls, StreamJournal, author_of
+from colla.core.messaging.sealed_events import KIND_SEALED, SealedEventBody, open_event, seal_event
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, StreamRetention
@@ -445,6 +446,8 @@ class GroupEvents:
     def publish(self, request_id: int, request: PublishEvent, now: Instant) -> None:
         """Write an application event, and respond when it is durable.
 
+        The event of a service with an audience is sealed for that audience.
+
         Raises:
             CollaError: `bad_topic` or `too_large`.
         """
@@ -453,12 +456,13 @@ class GroupEvents:
             limit = f"The limit is {self._config.data_bytes_max // 1024} KiB; store larger data as an object."
             raise CollaError("too_large", "The event's data is too large.", limit)
         event = random_id(self._context.rng)
-        items = [
-            (
-                RecordKey(KIND_PUBLISHED, event),
-                encode_body(ApplicationEventBody(request.topic, request.data, request.service)),
-            )
-        ]
+        body = encode_body(ApplicationEventBody(request.topic, request.data, request.service))
+        items = [(RecordKey(KIND_PUBLISHED, event), body)]
+        service = self._context.catalog.service(request.service) if request.service else None
+        if service and service.specification.audience:
+            items = [
+                (RecordKey(KIND_SEALED, event), encode_body(seal_event(self._context, service, event, body)))
+            ]
         self._writes.submit_for_request(
             request_id, TOPIC_EVENTS, items, lambda copies: EventPublished(event, copies), now
         )
@@ -489,6 +493,8 @@ class GroupEvents:
 
     def _decode(self, position: int, record: Record) -> ListedEvent | None:
         event = decode_event(record)
+        if (record.log.topic, record.key.kind) == (TOPIC_EVENTS, KIND_SEALED):
+            event = self._open(record)
         member = author_of(self._context.membership, record)
         if event is None or member is None:
             return None
@@ -510,6 +516,12 @@ class GroupEvents:
             about_node=group_event.node,
             about_member=group_event.member,
         )
+
+    def _open(self, record: Record) -> ApplicationEventBody | None:
+        if (body := open_event(self._context, record)) is None:
+            return None
+        event = _application_event_decoder.decode(body)
+        return None if event.topic == GROUP_TOPIC else event
 
     def _respond(self, request_id: int, result: Any) -> None:
         self._context.outbox.put(Respond(request_id, result))
@@ -1084,7 +1096,7 @@ def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: Qu
         check_application_event,
         retention=StreamRetention(config.events_kept, config.events_bytes),
         quota=RecordQuota(body_bytes_max=quotas.events_body_bytes),
-        body_types={KIND_PUBLISHED: ApplicationEventBody},
+        body_types={KIND_PUBLISHED: ApplicationEventBody, KIND_SEALED: SealedEventBody},
     )
 
 

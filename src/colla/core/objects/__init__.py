@@ -2,6 +2,8 @@
 
 names            the mapping from paths to objects
 service_objects  keys, quotas and cleanup for the objects that services store
+service_keys     the service keys that this node has received
+sealed_names     the encryption of the names of a service's keys
 copies           placing, counting, repairing and garbage-collecting copies
 references       which objects are in use, and by what
 access           who may read and store a copy

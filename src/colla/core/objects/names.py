@@ -5,7 +5,7 @@ paths can be long and a removal needs only the hash. A removal is a version like
 write becomes a conflict and is not lost.
 
 Invariants:
-- The namespace is a pure function of the stored records and the membership.
+- The namespace is a pure function of the stored records, the membership and the node's key.
 - Among concurrent versions of a path, the later timestamp wins. The others are reported as conflicts, and
   their objects are retained until a writer who has seen them writes the path again.
 - Every member except a guest may write every path. Another member's version is replaced only on explicit
@@ -13,6 +13,8 @@ Invariants:
 - Paths below `.services/ID/` belong to that service and have their own topic. Their records are valid while
   the service exists, if an allowed node wrote them. Records of a node that is no longer allowed stay valid up
   to the frontier set at that time, until the owner reissues them (see `service_objects`).
+- A sealed name is listed under its real path on the nodes that have its key, and under its alias elsewhere
+  (see `sealed_names`). Nodes that create it at once use different aliases, which are concurrent versions.
 """
 
 from __future__ import annotations
@@ -36,10 +38,11 @@ from colla.core.contract.events import (
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, RecordChange, RecordsView
+from colla.core.objects.sealed_names import SEALED_BYTES_MAX
 from colla.core.records.record_set import RecordQuarantine, RecordSet
 from colla.core.records.topic import NO_QUOTA, RecordQuota, log_name, undominated
 from colla.core.services.catalog_records import FRONTIERS_MAX, Frontiers
-from colla.model.compatibility import too_new_error
+from colla.model.compatibility import Since, too_new_error
 from colla.model.encryption import CONTENT_KEY_BYTES, TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, RANDOM_ID_BYTES, MemberId, NodeId, ObjectId, ServiceId, digest
@@ -92,6 +95,8 @@ class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     service_key: EncryptedContentKey | None = None
     note: Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)] = b""
     """Unencrypted metadata that can be read without fetching the object."""
+    sealed_name: Annotated[bytes, Meta(max_length=SEALED_BYTES_MAX), Since(20)] = b""
+    """The encrypted name of a service's key, if `path` is only its alias."""
 
 
 class EncryptedContentKey(msgspec.Struct, frozen=True, array_like=True):
@@ -164,12 +169,18 @@ class ObjectNames:
         membership: MembershipView,
         catalog: CatalogView,
         quarantine: RecordQuarantine,
+        unseal: Callable[[ObjectNameBody], ObjectNameBody],
     ) -> None:
+        self._unseal = unseal
+        self._aliases: dict[str, dict[RecordKey, str]] = {}
+        """For each sealed name that this node can read, the keys and aliases of its entries."""
+        self._still_sealed: dict[bytes, dict[RecordKey, None]] = {}
+        """For each service, the entries whose service key this node lacks."""
         self._records = records
         self._quarantine = quarantine
         self._membership = membership
         self._entries: dict[RecordKey, ObjectNameEntry] = {}
-        self._paths: dict[str, RecordKey] | None = None
+        self._paths: list[str] | None = None
         self._catalog = catalog
         self._written: dict[bytes, dict[RecordKey, None]] = {}
         self._frontiers: dict[ServiceId, dict[bytes, int]] = {}
@@ -184,16 +195,25 @@ class ObjectNames:
         The result is None if the name is unknown or was removed. A removed name is still returned if a
         concurrent write of it is retained as a conflict.
         """
-        return self._entries.get(name_key(path))
+        if path not in self._aliases:
+            return self._entries.get(name_key(path))
+        twins = [self._entries[key] for key in (name_key(path), *self._aliases[path]) if key in self._entries]
+        latest, *others = sorted(twins, key=lambda entry: (-entry.current.written_s, entry.current.node))
+        lost = (version for entry in others for version in (entry.current, *entry.conflicts))
+        return msgspec.structs.replace(latest, conflicts=(*latest.conflicts, *lost))
+
+    def list_stored_paths(self, path: str) -> list[str]:
+        """Return the paths of the records that hold the name `path` now: its aliases, and then itself."""
+        aliases = sorted(self._aliases.get(path, {}).values())
+        return [*aliases, path] if name_key(path) in self._entries else aliases
 
     def entries(self, prefix: str = "") -> Iterator[ObjectNameEntry]:
         """Yield the entry of each name in the object store that starts with `prefix`, sorted by name."""
         if self._paths is None:
-            self._paths = {self._entries[key].path: key for key in self._entries}
-            self._paths = dict(sorted(self._paths.items()))
-        for path, key in self._paths.items():
-            if path.startswith(prefix):
-                yield self._entries[key]
+            self._paths = sorted({entry.path for entry in self._entries.values()})
+        for path in self._paths:
+            if path.startswith(prefix) and (entry := self.find(path)):
+                yield entry
 
     def referenced(self) -> dict[ObjectId, int]:
         """Return every stored object that a name keeps from being deleted, with its size in bytes.
@@ -237,9 +257,12 @@ class ObjectNames:
 
     def list_key_values(self, service: ServiceId) -> list[ObjectNameBody]:
         """Return the current entries of the service's key-value store, sorted by path."""
-        entries = [self._entries[key] for key in self.service_name_keys(service) if key in self._entries]
-        bindings = [entry.current.binding for entry in entries]
-        return sorted(filter(None, bindings), key=lambda binding: binding.path)
+        bindings = (entry.current.binding for entry in self.entries(service_directory(service)))
+        return list(filter(None, bindings))
+
+    def has_sealed_names(self, service: ServiceId) -> bool:
+        """Return whether this node lacks the key for any name of the service."""
+        return bool(self._still_sealed.get(service))
 
     def keys_used(self, service: ServiceId) -> list[bytes]:
         """Return the sorted ids of the service keys that the service's objects are encrypted with."""
@@ -312,6 +335,8 @@ class ObjectNames:
         changed = dict.fromkeys(change.key for change in changes if change.topic in TOPICS)
         closing = {_service_of_key(key): None for key in changed if key.kind == KIND_CLOSED}
         keys = [*(key for key in changed if key.kind == KIND_NAME), *self._invalidate_services(closing)]
+        for service in {_service_of_key(key): None for key in changed if key.kind == KIND_KEY}:
+            keys += self._still_sealed.get(service, ())
         return [NamesChanged()] if self._refresh(keys) else []
 
     @handles(CatalogChanged)
@@ -355,6 +380,7 @@ class ObjectNames:
         expected: ObjectId | None = None,
         *,
         replace: bool = False,
+        alias: str = "",
     ) -> RecordItems:
         """Prepare the write that points `binding.path` to a stored object. Nothing is written yet.
 
@@ -364,9 +390,10 @@ class ObjectNames:
                 be unused. None skips the check.
             replace: Allow overwriting a name that another member wrote. A matching `expected` allows that
                 too.
+            alias: The path under which a sealed name is stored.
 
         Returns:
-            The (key, body) of the record for the caller to write, in a list.
+            The (key, body) of each record for the caller to write.
 
         Raises:
             CollaError: `bad_name`, `not_allowed` for a guest, `changed_meanwhile` if `expected` does not
@@ -376,7 +403,9 @@ class ObjectNames:
         entry = self.find(path)
         if entry is not None and entry.current.binding is not None and entry.current.is_too_new:
             raise too_new_error(f"The object {path!r}")
-        return [(name_key(path), encode_body(msgspec.structs.replace(binding, path=path)))]
+        stored = alias or path
+        items = [(name_key(stored), encode_body(msgspec.structs.replace(binding, path=stored)))]
+        return items + _make_removals([twin for twin in self.list_stored_paths(path) if twin != stored])
 
     def remove(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
@@ -389,7 +418,7 @@ class ObjectNames:
             replace: Allow removing a name that another member wrote. A matching `expected` allows that too.
 
         Returns:
-            The (key, body) of the record for the caller to write, in a list.
+            The (key, body) of each record for the caller to write.
 
         Raises:
             CollaError: `not_found` if there is no such name, or an error of `check_write`.
@@ -398,7 +427,7 @@ class ObjectNames:
         if self.find(path) is None:
             raise object_not_found_error(path)
         self.check_write(path, author, expected, replace=replace)
-        return [(name_key(path), encode_body(NameRemovalBody()))]
+        return _make_removals(self.list_stored_paths(path))
 
     def check_write(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
@@ -461,16 +490,34 @@ class ObjectNames:
     def _refresh(self, keys: Sequence[RecordKey]) -> bool:
         changed = False
         for key in keys:
-            entry = self._read(key)
+            stored = self._read(key)
+            entry = stored and self._unseal_entry(stored)
             if entry == self._entries.get(key):
                 continue
             changed = True
             self._paths = None
-            if entry is None:
+            if earlier := self._entries.get(key):
+                _discard(self._aliases, earlier.path, key)
+                _discard(self._still_sealed, key.subject[:-SUBJECT_BYTES], key)
+            if stored is None or entry is None:
                 del self._entries[key]
-            else:
-                self._entries[key] = entry
+                continue
+            self._entries[key] = entry
+            if entry.path != stored.path:
+                self._aliases.setdefault(entry.path, {})[key] = stored.path
+            elif entry.current.binding and entry.current.binding.sealed_name:
+                self._still_sealed.setdefault(key.subject[:-SUBJECT_BYTES], {})[key] = None
         return changed
+
+    def _unseal_entry(self, entry: ObjectNameEntry) -> ObjectNameEntry:
+        def unseal(version: ObjectNameVersion) -> ObjectNameVersion:
+            if version.binding is None or not version.binding.sealed_name:
+                return version
+            return msgspec.structs.replace(version, binding=self._unseal(version.binding))
+
+        current, *conflicts = versions = [unseal(version) for version in (entry.current, *entry.conflicts)]
+        path = next(version.binding.path for version in versions if version.binding)
+        return ObjectNameEntry(path, current, tuple(conflicts), tuple(map(unseal, entry.earlier)))
 
     def _read(self, key: RecordKey) -> ObjectNameEntry | None:
         return self._quarantine.try_read("the name", key.subject, lambda: self._merge(key), None)
@@ -568,6 +615,17 @@ class ObjectNameVersion(msgspec.Struct, frozen=True):
         return self.binding.object if self.binding is not None else NO_OBJECT
 
 
+def _discard[K, V](index: dict[K, dict[RecordKey, V]], group: K, key: RecordKey) -> None:
+    if key in index.get(group, ()):
+        del index[group][key]
+        if not index[group]:
+            del index[group]
+
+
+def _make_removals(paths: Sequence[str]) -> RecordItems:
+    return [(name_key(path), encode_body(NameRemovalBody())) for path in paths]
+
+
 def name_key(path: str) -> RecordKey:
     """Return the key under which the replicated records of the object name `path` are stored.
 
@@ -592,6 +650,11 @@ def service_of(path: str) -> ServiceId | None:
     """
     found = SERVICE_PATTERN.match(path)
     return ServiceId(bytes.fromhex(found[1])) if found else None
+
+
+def service_directory(service: ServiceId) -> str:
+    """Return what precedes each key of a service in its object name."""
+    return f"{SERVICES_DIRECTORY}{service.hex()}/"
 
 
 def _service_of_key(key: RecordKey) -> ServiceId:

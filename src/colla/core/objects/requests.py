@@ -222,6 +222,7 @@ class ObjectRequests:
         """
         binding = request.binding
         items: list[tuple[RecordKey, bytes]] = []
+        alias = ""
         if (service := service_of(binding.path)) is not None:
             self._service_objects.check_write(service, normalize_path(binding.path))
             if request.content_key is None:
@@ -230,11 +231,11 @@ class ObjectRequests:
                     "A service's objects must be encrypted.",
                     "Store it again with `colla object put FILE`.",
                 )
-            items, binding = self._service_objects.encrypt_content_key(
+            items, binding, alias = self._service_objects.encrypt_content_key(
                 service, binding, bytes.fromhex(request.content_key.text)
             )
         items += self._names.bind(
-            binding, self._context.require_member(), request.expected, replace=request.replace
+            binding, self._context.require_member(), request.expected, replace=request.replace, alias=alias
         )
         self._write(request_id, binding.path, items, now)
 

@@ -12,7 +12,7 @@ currently allowed nodes have received. Keys are wrapped only for nodes that may 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from colla.core.objects.names import (
     KIND_ENDED,
     KIND_KEY,
     RECIPIENTS_MAX,
-    SUBJECT_BYTES,
-    EncryptedContentKey,
     FrontierClosureBody,
     ObjectNameBody,
     ObjectNames,
@@ -36,21 +34,22 @@ from colla.core.objects.names import (
     ServiceKeyGrant,
     decode_key_grant,
     name_key,
+    normalize_path,
+    service_directory,
     service_of,
 )
+from colla.core.objects.sealed_names import make_alias, seal_name, seals_names
+from colla.core.objects.service_keys import ServiceKeyring, make_key_id, open_content_key, wrap_content_key
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.model.compatibility import too_new_error
 from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
-    ContentCipher,
-    DecryptionError,
-    DecryptionKey,
     wrap_key,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.record import TOPIC_PROGRAMS, RecordKey, encode_body
 from colla.model.service import WRAPPED_KEY_BYTES, Service, WrappedKey
 
@@ -70,14 +69,19 @@ class ServiceObjects:
     """
 
     def __init__(
-        self, context: Context, record_set: RecordSet, names: ObjectNames, writes: RecordWriter
+        self,
+        context: Context,
+        record_set: RecordSet,
+        names: ObjectNames,
+        keyring: ServiceKeyring,
+        writes: RecordWriter,
     ) -> None:
         self._context = context
         self._config = context.config.quotas
         self._record_set = record_set
         self._names = names
         self._writes = writes
-        self._own_key = DecryptionKey(context.identity.secret.seed)
+        self._keyring = keyring
         self._reissued: dict[ServiceId, dict[bytes, None]] = {}
         self._warned: dict[ServiceId, None] = {}
         self._timer_set = False
@@ -89,8 +93,8 @@ class ServiceObjects:
 
         Raises:
             CollaError: `not_found` if the service does not exist, `not_allowed` if this node may not run it,
-                `format_too_new`, or `quota_reached` if a new name would exceed the limit of the service or of
-                the member who created it.
+                `format_too_new`, `not_ready`, or `quota_reached` if a new name would exceed the limit of the
+                service or of the member who created it.
         """
         context = self._context
         known = context.catalog.service(service)
@@ -103,11 +107,14 @@ class ServiceObjects:
         if not self._may_run(known, context.me):
             text = f"Only nodes that are allowed to run {known.name} can write its keys."
             raise CollaError("not_allowed", text, "Use a node of the service's owner.")
+        if self._names.find(path) is None:
+            self.check_names_readable(service)
         written = self._names.service_name_keys(service)
-        if name_key(path) not in written and len(written) >= self._config.names:
+        record_key = name_key(self._choose_alias(known, path, self._usable_key(known)) or path)
+        if record_key not in written and len(written) >= self._config.names:
             text = f"{known.name} has reached its limit of {self._config.names} keys, including removed ones."
             raise CollaError("quota_reached", text, "Reuse existing keys, or store more data under each key.")
-        versions = self._record_set.versions(TOPIC_PROGRAMS, name_key(path))
+        versions = self._record_set.versions(TOPIC_PROGRAMS, record_key)
         if all(record.log.node != context.me for record in versions) and self._is_over_quota(known):
             text = (
                 f"The services of the member who created {known.name} have reached their key quota "
@@ -116,6 +123,24 @@ class ServiceObjects:
             raise CollaError(
                 "quota_reached", text, "Remove a service that is not needed with `colla rm SERVICE`."
             )
+
+    def check_names_readable(self, service: ServiceId) -> None:
+        """Raise `not_ready` unless this node can tell that the service has no keys beyond those it lists."""
+        if self._names.has_sealed_names(service):
+            raise CollaError(
+                "not_ready",
+                "The encryption key for some of the service's keys has not arrived yet.",
+                "Try again when a node that ran the service before is online. If none is left, remove the "
+                f"keys named sealed-... in `colla object ls {service_directory(service)}`.",
+            )
+
+    def _choose_alias(self, service: Service, path: str, key: bytes | None) -> str:
+        """Return the alias under which this node stores `path` with the service key `key`, or "" for none."""
+        if not seals_names(service):
+            return ""
+        directory = service_directory(service.id)
+        aliases = [stored for stored in self._names.list_stored_paths(path) if stored != path]
+        return aliases[0] if aliases else directory + make_alias(key or b"", path.removeprefix(directory))
 
     def _is_over_quota(self, service: Service) -> bool:
         """Return whether the services of this service's creator have no quota left on this member's nodes."""
@@ -133,7 +158,7 @@ class ServiceObjects:
 
     def encrypt_content_key(
         self, service: ServiceId, binding: ObjectNameBody, content_key: bytes
-    ) -> tuple[RecordItems, ObjectNameBody]:
+    ) -> tuple[RecordItems, ObjectNameBody, str]:
         """Encrypt the key of a service's object, so that only the nodes that may run the service can read it.
 
         The key is encrypted with a key of the service. A new service key is generated if this node has
@@ -145,8 +170,8 @@ class ServiceObjects:
             content_key: The key with which the object's content was encrypted.
 
         Returns:
-            The (key, body) of the record that distributes a new service key, if there is one, and `binding`
-            with the encrypted content key. The record must be written first.
+            The (key, body) of the record that distributes a new service key, if there is one, `binding`
+            with the encrypted content key, and its alias if it is sealed. The record must be written first.
         """
         known = self._context.catalog.service(service)
         assert known is not None
@@ -157,11 +182,17 @@ class ServiceObjects:
             grant = ServiceKeyGrant(
                 True, self._wrap(service, key, self._allowed_nodes(known)[:RECIPIENTS_MAX])
             )
-            items.append((RecordKey(KIND_KEY, service + _key_id(key)), encode_body(grant)))
-        encrypted_key = EncryptedContentKey(
-            _key_id(key), _cipher(key, binding.object).encrypt(0, True, content_key)
+            items.append((RecordKey(KIND_KEY, service + make_key_id(key)), encode_body(grant)))
+        binding = replace(
+            binding, encryption=None, service_key=wrap_content_key(key, binding.object, content_key)
         )
-        return items, replace(binding, encryption=None, service_key=encrypted_key)
+        path = normalize_path(binding.path)
+        # A snapshot can hold a name that its node could not open. It stays sealed under its alias.
+        alias = "" if binding.sealed_name else self._choose_alias(known, path, key)
+        if alias:
+            name = path.removeprefix(service_directory(service))
+            binding = replace(binding, sealed_name=seal_name(content_key, name))
+        return items, binding, alias
 
     def decrypt_content_key(self, binding: ObjectNameBody) -> bytes:
         """Return the key that decrypts a service's object. `binding` is the entry that names the object.
@@ -175,24 +206,19 @@ class ServiceObjects:
         if known is None or binding.service_key is None or not self._may_run(known, self._context.me):
             text = f"{binding.path!r} is encrypted for the nodes that are allowed to run its service."
             raise CollaError("not_recipient", text, "Ask the service's owner for it.")
-        key = self._unwrap_key(known.id, RecordKey(KIND_KEY, known.id + binding.service_key.key_id))
+        key = self._keyring.find(known.id, binding.service_key.key_id)
         if key is None:
             hint = f"Try again when a node that was previously allowed to run {known.name} is online."
             raise CollaError(
                 "not_ready", f"The encryption key of {binding.path!r} has not arrived yet.", hint
             )
-        try:
-            return _cipher(key, binding.object).decrypt(0, True, binding.service_key.ciphertext)
-        except DecryptionError:
+        if (content_key := open_content_key(binding, {binding.service_key.key_id: key})) is None:
             raise CollaError(
                 "not_recipient",
                 f"{binding.path!r} cannot be decrypted. Its stored key failed authentication.",
                 "Write it again.",
-            ) from None
-
-    def find_key(self, service: ServiceId, key_id: bytes) -> bytes | None:
-        """Return the service key with this ID, or None if this node has not received it."""
-        return self._unwrap_key(service, RecordKey(KIND_KEY, service + key_id))
+            )
+        return content_key
 
     # Follow-up records.
 
@@ -255,6 +281,7 @@ class ServiceObjects:
 
     def _write_tombstone(self, service: ServiceId, now: Instant) -> None:
         self._writes.submit(TOPIC_PROGRAMS, [(RecordKey(KIND_ENDED, service), b"")], now)
+        self._keyring.forget(service)
         self._reissued.pop(service, None)
         self._warned.pop(service, None)
 
@@ -310,7 +337,7 @@ class ServiceObjects:
                 continue
             mine, key_holders = self._key_grants(known, record_key)
             lacking = [node for node in readers if node not in key_holders][: RECIPIENTS_MAX - len(mine.keys)]
-            if lacking and (key := self._unwrap_key(service, record_key)) is not None:
+            if lacking and (key := self._keyring.find(service, key_id)) is not None:
                 more = replace(mine, keys=mine.keys + self._wrap(service, key, lacking))
                 items.append((record_key, encode_body(more)))
         self._writes.submit(TOPIC_PROGRAMS, items, now)
@@ -356,26 +383,7 @@ class ServiceObjects:
             if record_key.subject.startswith(service.id):
                 mine, key_holders = self._key_grants(service, record_key)
                 if mine.created_by_author and all(self._may_run(service, node) for node in key_holders):
-                    return self._unwrap_key(service.id, record_key)
-        return None
-
-    def _unwrap_key(self, service: ServiceId, record_key: RecordKey) -> bytes | None:
-        """Unwrap a service key from any grant for this node, and verify it against its id.
-
-        Return None on failure.
-        """
-        for record in self._record_set.versions(TOPIC_PROGRAMS, record_key):
-            mine = [
-                wrapped_key
-                for wrapped_key in decode_key_grant(record.body).keys
-                if wrapped_key.node == self._context.me
-            ]
-            try:
-                key = self._own_key.unwrap(mine[0].wrapped, self._wrap_context(service)) if mine else None
-            except DecryptionError:
-                continue  # The grant is forged; another may be valid.
-            if key is not None and service + _key_id(key) == record_key.subject:
-                return key
+                    return self._keyring.find(service.id, record_key.subject.removeprefix(service.id))
         return None
 
     def _wrap(self, service: ServiceId, key: bytes, nodes: Sequence[NodeId]) -> tuple[WrappedKey, ...]:
@@ -383,7 +391,10 @@ class ServiceObjects:
         for node in nodes:
             try:
                 wrapped = wrap_key(
-                    node, key, self._wrap_context(service), self._context.rng.randbytes(EPHEMERAL_BYTES)
+                    node,
+                    key,
+                    self._keyring.wrap_context(service),
+                    self._context.rng.randbytes(EPHEMERAL_BYTES),
                 )
             except ValueError:
                 # A malicious member admitted a node whose id is not a key. List it with a dummy value to stop
@@ -391,31 +402,3 @@ class ServiceObjects:
                 wrapped = bytes(WRAPPED_KEY_BYTES)
             found.append(WrappedKey(node, wrapped))
         return tuple(found)
-
-    def _wrap_context(self, service: ServiceId) -> bytes:
-        return b"colla service key 1" + self._context.identity.group + service
-
-
-def is_service_key(key: bytes, key_id: bytes) -> bool:
-    """Return whether `key` is the service key with this ID."""
-    return _key_id(key) == key_id
-
-
-def open_content_key(binding: ObjectNameBody, service_keys: Mapping[bytes, bytes]) -> bytes | None:
-    """Return the key of a service's object, or None if none of `service_keys`, by ID, decrypts it."""
-    encrypted = binding.service_key
-    if encrypted is None or encrypted.key_id not in service_keys:
-        return None
-    try:
-        return _cipher(service_keys[encrypted.key_id], binding.object).decrypt(0, True, encrypted.ciphertext)
-    except DecryptionError:
-        return None
-
-
-def _key_id(key: bytes) -> bytes:
-    return digest(b"colla service key id 1" + key)[:SUBJECT_BYTES]
-
-
-def _cipher(key: bytes, object_id: ObjectId) -> ContentCipher:
-    """Return a cipher that is used only for the content key of this object."""
-    return ContentCipher(digest(b"colla service content 1" + key + object_id))

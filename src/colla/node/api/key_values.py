@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import AsyncIterator, Collection, Iterator
 from typing import IO
 
-from colla.core.objects.service_objects import open_content_key
+from colla.core.objects.service_keys import open_content_key
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service

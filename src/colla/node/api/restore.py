@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from colla.api.snapshots import RestorePlan, SnapshotRestoreRequest
 from colla.api.volumes import VolumeRestoreResponse
 from colla.core.node import Core
-from colla.core.objects.names import ObjectNameBody, normalize_path
+from colla.core.objects.names import ObjectNameBody, normalize_path, service_directory
 from colla.core.objects.requests import NameObject, PlaceObject
-from colla.core.objects.service_objects import open_content_key
+from colla.core.objects.service_keys import open_content_key
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import SetActive, SetSecrets, UpdateService
 from colla.model import finding_kinds as kinds
@@ -57,7 +57,7 @@ from colla.node.api.volumes import (
     wait_for_primary,
 )
 from colla.node.backups.backup_tree import BackupManifest
-from colla.node.objects.key_values import KEY_WRITERS, format_keys, get_key_directory
+from colla.node.objects.key_values import KEY_WRITERS, format_keys
 from colla.node.objects.service import PLACE_TIMEOUT_S, no_capacity_error
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.held import may_restore
@@ -281,7 +281,7 @@ def _find_changed_secrets(core: Core, prepared: PreparedRestore, service: Servic
 
 
 def _list_changed_keys(core: Core, service: ServiceId, definition: ServiceDefinition) -> list[ObjectNameBody]:
-    directory = get_key_directory(service)
+    directory = service_directory(service)
     current = {
         binding.path.removeprefix(directory): (binding.object, binding.service_key)
         for binding in core.objects.names.list_key_values(service)
@@ -436,7 +436,7 @@ async def _restore_key_values(
     node = prepared.holder.node
     state = definition.key_values
     changed = _list_changed_keys(call.core, service, definition)
-    directory = get_key_directory(service)
+    directory = service_directory(service)
     keys = await call.node.snapshots.collect_keys(node, prepared.row.ref, definition) if changed else {}
     remaining = iter(changed)
     errors: dict[str, CollaError] = {}

@@ -18,7 +18,7 @@ from typing import IO, Final
 import msgspec
 
 from colla.core.node import Core
-from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY, normalize_path
+from colla.core.objects.names import NO_OBJECT, normalize_path, service_directory
 from colla.environments.workload_api import CONTENT_BYTES_MAX
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
@@ -68,14 +68,9 @@ def format_keys(keys: Sequence[str]) -> str:
     return listed if len(keys) <= LISTED_KEYS_MAX else f"{listed} and {len(keys) - LISTED_KEYS_MAX} more"
 
 
-def get_key_directory(service: ServiceId) -> str:
-    """Return what precedes each key of a service in its object name."""
-    return f"{SERVICES_DIRECTORY}{service.hex()}/"
-
-
 def list_keys(core: Core, service: ServiceId) -> list[str]:
     """Return a service's current keys, sorted."""
-    directory = get_key_directory(service)
+    directory = service_directory(service)
     return [binding.path.removeprefix(directory) for binding in core.objects.names.list_key_values(service)]
 
 
@@ -120,7 +115,7 @@ async def save_current_key_values(
     file: IO[bytes], core: Core, files: ObjectService, service: ServiceId
 ) -> KeyValueSummary:
     """Like `save_key_values`, for what a service has now."""
-    directory = get_key_directory(service)
+    directory = service_directory(service)
     return await save_key_values(
         file, list_keys(core, service), lambda key: files.read(directory + key, NO_OBJECT)
     )
@@ -136,7 +131,7 @@ def _read_lines(file: IO[bytes]) -> Iterator[KeyValue]:
 def check_key_values(file: IO[bytes]) -> KeyValueSummary:
     """Validate a whole file. This blocks, and raises `ValueError` or `OSError`."""
     summary = KeyValueSummary()
-    directory = get_key_directory(ServiceId(bytes(16)))
+    directory = service_directory(ServiceId(bytes(16)))
     try:
         for entry in _read_lines(file):
             normalize_path(directory + entry.key)
@@ -162,7 +157,7 @@ async def restore_key_values(
 
     async def write(path: Path, key: str, value: bytes) -> None:
         await asyncio.to_thread(path.write_bytes, value)
-        await files.put(PutOptions(path, get_key_directory(service) + key, replace=True, by_workload=True))
+        await files.put(PutOptions(path, service_directory(service) + key, replace=True, by_workload=True))
 
     entries = ((entry.key, entry.value) for entry in _read_lines(file) if entry.value is not None)
     with translate_disk_errors(scratch):

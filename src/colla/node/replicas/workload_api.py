@@ -30,7 +30,7 @@ from aiohttp import web
 from colla.api.local_node import NodeEventInfo
 from colla.core.messaging.group_events import EventPublished, PublishEvent
 from colla.core.node import Core
-from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY
+from colla.core.objects.names import NO_OBJECT, normalize_path, service_directory
 from colla.environments import workload_api as protocol
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
@@ -287,7 +287,8 @@ class WorkloadApiServer:
     async def _group_names(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.Response:
-        prefix = _key_path(service, "")
+        self._core().objects.programs.check_names_readable(service)
+        prefix = service_directory(service)
         after = request.query.get("start_after", "")
         found: list[protocol.WorkloadKeyInfo] = []
         for entry in self._core().objects.names.entries(prefix + request.query.get("prefix", "")):
@@ -310,7 +311,9 @@ class WorkloadApiServer:
     async def _group_read(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.StreamResponse:
-        name = _key_path(service, request.match_info["key"])
+        name = service_directory(service) + request.match_info["key"]
+        if self._core().objects.names.find(normalize_path(name)) is None:
+            self._core().objects.programs.check_names_readable(service)
         version = self._files.get_version(name)
         tag = {"ETag": f'"{version.object.hex()}"', "Content-Type": "application/octet-stream"}
         if request.headers.get("If-None-Match") == tag["ETag"]:
@@ -330,7 +333,7 @@ class WorkloadApiServer:
     async def _group_write(
         self, request: web.Request, replica: ReplicaId, service: ServiceId
     ) -> web.Response:
-        name = _key_path(service, request.match_info["key"])
+        name = service_directory(service) + request.match_info["key"]
         expected = _parse_precondition(request)
         content = await request.read()
         with tempfile.TemporaryDirectory(prefix="name-", dir=self._replicas.directory) as directory:
@@ -350,7 +353,7 @@ class WorkloadApiServer:
     ) -> web.Response:
         name = request.match_info["key"]
         done = await self._files.remove(
-            _key_path(service, name), replace=True, expected=_parse_precondition(request)
+            service_directory(service) + name, replace=True, expected=_parse_precondition(request)
         )
         return _json_response(protocol.WorkloadWriteResponse(key=name, object="", durable_nodes=done.copies))
 
@@ -389,11 +392,6 @@ class WorkloadApiServer:
             )
         timestamps.append(now)
         return escape_controls(body.text[: protocol.TEXT_CHARS_MAX].replace("\n", " "))
-
-
-def _key_path(service: ServiceId, name: str) -> str:
-    """Return the object path of a service's key."""
-    return f"{SERVICES_DIRECTORY}{service.hex()}/{name}"
 
 
 def _parse_precondition(request: web.Request) -> ObjectId | None:

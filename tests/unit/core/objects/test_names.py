@@ -72,7 +72,7 @@ class NamesNode:
         register_names(self.book)
         self.book.limit_authors(NO_AUTHOR_LIMITS)
         self.book.allow_writes()
-        self.names = ObjectNames(self.book, members, None, NO_QUARANTINE)  # type: ignore[arg-type]
+        self.names = ObjectNames(self.book, members, None, NO_QUARANTINE, None)  # type: ignore[arg-type]
         self.me = members.owners[identity.node]
 
     def put(self, path: str, content: str, seconds: float = 0.0, **more: Any) -> None:

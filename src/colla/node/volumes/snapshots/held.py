@@ -27,7 +27,7 @@ from colla.core.contract.events import CoreEvent, ObjectStored, SnapshotsMeasure
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import Core
 from colla.core.objects.access import SnapshotOwners
-from colla.core.objects.service_objects import is_service_key
+from colla.core.objects.service_keys import make_key_id
 from colla.core.services.manual_snapshots import make_deletion_error
 from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
 from colla.model.compatibility import too_new_error
@@ -521,7 +521,7 @@ def open_definition_keys(
             keys[secret.id] = key
     for key_id in definition.keys.keys() & set(definition.key_values.service_key_ids):
         key = open_keys(identity.group, service, definition.keys[key_id], identity.node, own_key).get(key_id)
-        if key is not None and is_service_key(key, key_id):
+        if key is not None and make_key_id(key) == key_id:
             keys[key_id] = key
     return keys
 

@@ -70,7 +70,7 @@ class KeyValueRecorder:
         current = replace(self._definition, key_values=state)
         keys = {key_id: current.keys[key_id] for key_id in current.key_ids if key_id in current.keys}
         for key_id in state.service_key_ids:
-            if key_id not in keys and (key := core.objects.programs.find_key(service, key_id)):
+            if key_id not in keys and (key := core.objects.keyring.find(service, key_id)):
                 keys[key_id] = seal_keys(
                     identity.group, service, {key_id: key}, identity.node, SystemRandom()
                 )
