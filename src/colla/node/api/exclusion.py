@@ -138,9 +138,14 @@ async def _move_to_successor(
     if not successors:
         return "no other online node that stays allowed has its data and can run it"
     best = max(successors, key=lambda candidate: (candidate.node in status.voters, candidate.stable))
-    request = MoveService(service.id, best.node, secrets.randbits(63))
+    return await switch_over(call, service, best.node)
+
+
+async def switch_over(call: ApiContext, service: Service, node: NodeId) -> str | None:
+    """Move a running service to `node`. Return why that has failed, if it has."""
+    request = MoveService(service.id, node, secrets.randbits(63))
     response: MoveResponse = await call.submit(request)
-    while response.state == "pending":
+    while response.state == "pending":  # The master and the requester both bound a move.
         await asyncio.sleep(MOVE_POLL_S)
         response = await call.submit(request)
     return None if response.state == "done" else response.reason

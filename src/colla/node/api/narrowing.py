@@ -10,7 +10,6 @@ Invariant: if the nodes follow the audience, none that holds the volume is exclu
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -21,9 +20,7 @@ from colla.api.services import NARROW_GRANT, ONE_COPY_GRANT
 from colla.core.contract.events import WriteRequest
 from colla.core.contract.roles import Permission
 from colla.core.services.discovery import LocateService
-from colla.core.services.messages import MoveResponse
 from colla.core.services.requests import ServiceWritten, SetAllowedNodes
-from colla.core.services.switchover import MoveService
 from colla.core.volumes.placement import VolumeCandidate, count_copies_for_two_disks, online_candidates
 from colla.core.volumes.requests import DescribeVolume
 from colla.model import finding_kinds as kinds
@@ -34,7 +31,7 @@ from colla.model.service import NAMED_MAX, AllowedNodes, Narrowing, Service
 from colla.model.service_settings import has_chosen_nodes
 from colla.model.volume import NO_POSITION, VolumeStatus
 from colla.node.api.audience import with_allowed_nodes
-from colla.node.api.exclusion import warn_about_allowed_nodes
+from colla.node.api.exclusion import switch_over, warn_about_allowed_nodes
 from colla.node.api.routes import ApiContext
 from colla.node.api.sole_copy import advise_on_one_copy, back_up_sole_copy, find_backup_target
 from colla.node.backups.schedule import BackupTarget
@@ -101,6 +98,8 @@ async def plan_node_change(
             f"Its present files, variables and secrets may be known to {_join(call, excluded)}, so change "
             "the passwords that matter."
         )
+        if before.specification.environment == "static":
+            exposed = f"Its present files may be known to {_join(call, excluded)}."
         change = replace(change, outcome=f"{change.outcome} {exposed}".strip())
     missing = [NARROW_GRANT] if change.narrowing and NARROW_GRANT not in grants else []
     loses_copies = excluded if has_data else unwanted
@@ -354,17 +353,10 @@ async def _move_program(
             return f"its replica was not found ({error.message.rstrip('.')})"
         if call.core.services.user.locations(service.id):
             able = [voter.node for voter in voters if receivers[voter.node].can_run]
-            return await _switch_over(call, service, able[0]) if able else "no node with a vote can run it"
+            if not able:
+                return "no node with a vote can run it"
+            reason = await switch_over(call, service, able[0])
+            name = call.core.node_name(able[0])
+            return None if reason is None else f"it did not start on {name} ({reason.rstrip('.')})"
     positions = [voter.contents.position if voter.contents else NO_POSITION for voter in voters]
     return None if positions and min(positions) >= status.confirmed else "its last writes were not copied"
-
-
-async def _switch_over(call: ApiContext, service: Service, node: NodeId) -> str | None:
-    request = MoveService(service.id, node, secrets.randbits(63))
-    response: MoveResponse = await call.submit(request)
-    while response.state == "pending":  # The master and the requester both bound a move.
-        await asyncio.sleep(POLL_S)
-        response = await call.submit(request)
-    if response.state == "done":
-        return None
-    return f"it did not start on {call.core.node_name(node)} ({response.reason.rstrip('.')})"
