@@ -140,6 +140,19 @@ async def test_narrowing_moves_the_app_first_and_it_keeps_taking_writes(club: Cl
     assert "set aside" not in await run(club, "status")
 
 
+async def test_a_private_site_wants_no_more_replicas_than_it_may_have(club: Club, tmp_path: Path) -> None:
+    for name in ("attic", "shed"):
+        await run(club, "node contribute --environments +static", name)
+    (site := tmp_path / "album").mkdir()
+    (site / "index.html").write_text("photos")
+    await run(club, f"deploy {site} --audience ben")
+    assert (await club.nodes["attic"].ask(lambda client: client.get_service("album"))).replicas == 2
+    await run(club, f"deploy {site} --audience mine")
+    assert "earlier data also by ben" in await run(club, "inspect album")
+    await eventually(lambda: club.nodes["shed"].ask(lambda client: client.get_service("album")))
+    assert "No log of album could be read" in await run(club, "logs album", "shed", code=1)
+
+
 async def test_an_app_that_cannot_move_keeps_its_nodes_and_says_so(club: Club) -> None:
     await club.create_wiki()
     await run(club, "service move wiki shed")

@@ -9,6 +9,7 @@ from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import MessageReceived
 from colla.core.contract.roles import Role
 from colla.core.members.requests import SetMemberRole
+from colla.core.messaging.group_events import ListEvents, PublishEvent
 from colla.core.objects.names import (
     KIND_ENDED,
     KIND_KEY,
@@ -19,7 +20,13 @@ from colla.core.objects.names import (
 )
 from colla.core.objects.requests import NameObject, RemoveName
 from colla.core.records.gossip import RecordsPush
-from colla.core.services.requests import AcceptTransfer, RemoveService, SetAllowedNodes, TransferService
+from colla.core.services.requests import (
+    AcceptTransfer,
+    RemoveService,
+    SetAllowedNodes,
+    SetAudience,
+    TransferService,
+)
 from colla.model.errors import CollaError
 from colla.model.ids import LogId, ObjectId, digest
 from colla.model.record import (
@@ -236,3 +243,111 @@ def test_quota_is_shared_by_one_members_services() -> None:
     assert scenario.write(scenario.runner, "a") == "quota_reached"
     scenario.deploy("own", scenario.runner)
     assert scenario.write(scenario.runner, "a") == "kept"
+
+
+def list_paths(scenario: ServiceObjectScenario, node: SimHost) -> list[str]:
+    entries = node.core.objects.names.entries(scenario.path(""))
+    return [entry.path.removeprefix(scenario.path("")) for entry in entries]
+
+
+def knows(node: SimHost, text: str) -> bool:
+    records = node.core.record_set
+    return any(
+        text.encode() in record.body for topic in records.topics for record in records.all_records(topic)
+    )
+
+
+@pytest.mark.standard
+def test_only_allowed_nodes_learn_the_names_of_keys() -> None:
+    scenario = ServiceObjectScenario(names=2)
+    owner, runner, other = scenario.group.hosts
+    scenario.allow_node(runner)
+    scenario.settle()
+    name = "users/anna@example.org"
+    for node in (owner, runner, owner):  # The limit shows that neither rewriting nor deleting uses up names.
+        assert scenario.write(node, name, node.name) == "kept"
+        scenario.settle()
+    scenario.group.call(runner, RemoveName(scenario.path(name), None, True))
+    scenario.settle()
+    assert list_paths(scenario, owner) == []
+    assert scenario.write(owner, name, "again") == scenario.write(runner, "b") == "kept"
+    assert scenario.write(runner, "c") == "quota_reached"
+    scenario.settle()
+    runner.kill()
+    runner.start()
+    scenario.settle()
+    assert list_paths(scenario, runner) == ["b", name]
+    assert scenario.read(runner, name) == "again"
+    assert not knows(other, "anna@") and other.core.objects.names.find(scenario.path(name)) is None
+    assert len(other.core.objects.names.service_name_keys(scenario.service)) == 2
+
+
+def test_a_sealed_name_that_two_nodes_create_at_once_is_one_key() -> None:
+    scenario = ServiceObjectScenario()
+    owner, runner, other = scenario.group.hosts
+    scenario.allow_node(runner)
+    scenario.settle()
+    scenario.group.partition([owner, other], [runner])
+    scenario.write(owner, "lock", "first")
+    scenario.write(runner, "lock", "second")
+    scenario.group.heal()
+    scenario.settle()
+    assert scenario.read(owner, "lock") == scenario.read(runner, "lock") in ("first", "second")
+    for node in (owner, runner):
+        assert list_paths(scenario, node) == ["lock"]
+        assert len(node.core.objects.names.find(scenario.path("lock")).conflicts) == 1
+    scenario.group.call(owner, RemoveName(scenario.path("lock"), None, True))
+    scenario.settle()
+    assert list_paths(scenario, runner) == list_paths(scenario, other) == []
+
+
+def test_a_node_that_lacks_the_key_does_not_take_a_sealed_name_for_free() -> None:
+    scenario = ServiceObjectScenario(programs_pause_s=200)
+    owner, runner, _ = scenario.group.hosts
+    scenario.allow_node(runner)
+    scenario.settle()
+    scenario.write(runner, "lock", "held")
+    scenario.settle()
+    newcomer = scenario.group.join_own_host(owner)
+    names = newcomer.core.objects.names
+    scenario.group.run_until(lambda: bool(names.service_name_keys(scenario.service)), 60.0)
+    assert scenario.write(newcomer, "lock", "taken") == "not_ready"
+    scenario.group.run_until(lambda: scenario.read(newcomer, "lock") == "held", 900.0)
+    assert scenario.write(newcomer, "other") == "kept"
+
+
+def test_a_name_from_before_the_restriction_is_sealed_at_its_next_write() -> None:
+    scenario = ServiceObjectScenario()
+    scenario.write(scenario.owner, "diary", "old")
+    scenario.allow_node(scenario.runner)
+    scenario.settle()
+    assert scenario.read(scenario.runner, "diary") == "old"
+    scenario.write(scenario.runner, "diary", "new")
+    scenario.settle()
+    assert (list_paths(scenario, scenario.owner), scenario.read(scenario.owner, "diary")) == (
+        ["diary"],
+        "new",
+    )
+    assert "diary" not in list_paths(scenario, scenario.other)
+    former = scenario.owner.core.catalog.service(scenario.service).former_members
+    assert former == (scenario.other.core.context.require_member(),)
+
+
+@pytest.mark.standard
+def test_only_the_audience_reads_the_events_of_a_private_service() -> None:
+    scenario = ServiceObjectScenario()
+    group = scenario.group
+    owner, reader, other = group.hosts
+    group.call(owner, SetAudience(scenario.service, (reader.core.context.require_member().hex(),)))
+    scenario.allow_node(owner)
+    group.call(owner, PublishEvent("diary.entries", b'"a quarrel"', scenario.service))
+    group.call(owner, PublishEvent("later", b"1"))
+    scenario.settle()
+
+    def list_events(node: SimHost) -> list[tuple[str, bytes]]:
+        page = group.call(node, ListEvents(topics=("diary.entries", "later")))
+        return [(event.topic, event.data) for event in page.events]
+
+    assert list_events(owner) == list_events(reader) == [("diary.entries", b'"a quarrel"'), ("later", b"1")]
+    assert list_events(other) == [("later", b"1")]
+    assert not knows(other, "quarrel") and not knows(other, "diary.entries")

@@ -79,6 +79,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """Who can read its data besides administrators: those who may use, change or run it. The entries are
     names, and `members` for all who are not guests.
     """
+    former_readers: tuple[str, ...] = ()
+    """The other members whose nodes were allowed earlier, and may still have its data from then."""
     exposure: Finding | None = None
     """Set while nodes outside its audience may run it, although its owner has not chosen that."""
     can_use: bool = True
@@ -452,6 +454,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """As in `AudienceRequest`."""
     recalled: tuple[str, ...] = ()
     """Those of `origins.flags` that the user has not given now, because they are from earlier commands."""
+    relaxed_reads: bool = False
+    """Whether a volume with `reads = "relaxed"`, which is the default of `VolumeSpec`, is meant to have them.
+    Otherwise it gets `committed`.
+    """
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"

@@ -83,8 +83,8 @@ async def restore(
     change before it asks, and saves the current data first. A service that was purged or taken over comes
     back as a new service. If no node has a snapshot any more, use `colla backup restore`.
 
-    Only members can open a clone, and it cannot reach other services or the Internet. Without WHEN, the
-    current data is cloned. If a restore or a clone was interrupted, repeat the command.
+    A clone has the same audience, is never public, and cannot reach other services or the Internet. Without
+    WHEN, the current data is cloned. If a restore or a clone was interrupted, repeat the command.
 
     Examples:
         colla restore wiki@yesterday

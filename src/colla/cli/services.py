@@ -144,6 +144,11 @@ async def inspect_service(
             ("audience", _format_audience(report)),
             ("runs on", _format_allowed(report)),
             ("data readable by", _format_readers(report)),
+            *(
+                (("earlier data also by", format_list(report.former_readers)),)
+                if report.former_readers
+                else ()
+            ),
             *((("preferred node", report.preferred_node),) if report.preferred_node else ()),
             *(() if plain else (("master", report.master or "–"),)),
             ("replicas", _format_replica_count(report)),
@@ -583,7 +588,7 @@ async def show_logs(
         colla logs shop --tail 20
         colla logs shop --follow
     """
-    seen = has_network_error = False
+    seen = has_network_error = has_gaps = False
     async with context.open_client() as client:
         is_shown = await _build_log_filter(client, name, container)
         async for line in client.stream_logs(name, lines, follow=follow):
@@ -593,14 +598,17 @@ async def show_logs(
                 context.out.print_json(line)
             elif line.stream == "note":
                 context.out.note(f"{line.node}: {line.text}")
-                continue
             else:
                 clock = time.strftime("%H:%M:%S", time.localtime(line.at_s))
                 context.out.print_program_line((clock, line.node), line.text)
                 if not has_network_error and find_unreached_host(line.text):
                     has_network_error = True
                     await _note_missing_egress(context, client, name, line.text)
-            seen = True
+            has_gaps |= line.stream == "note"
+            seen |= line.stream != "note"
+        if has_gaps and not seen:
+            hint = "Each node's reason is above. The owner and administrators may read all logs."
+            raise CollaError("logs_unavailable", f"No log of {name} could be read.", hint)
         report = await client.get_service(name) if not seen else None
     if report is not None and not context.out.json:
         runs = (

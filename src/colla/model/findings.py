@@ -17,6 +17,7 @@ from colla.model import finding_kinds as kinds
 from colla.model.codes import fallback
 from colla.model.finding_kinds import AlertCode, AlertKind, FindingCode, FindingKind
 from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.service import AllowedNodes
 from colla.model.text import ELSEWHERE
 
 FindingStatus = Literal["ok", "waiting", "warning", "problem"]
@@ -315,6 +316,11 @@ def choose_status(is_failing: bool | None) -> FindingStatus:
     if is_failing is None:
         return "waiting"
     return "warning" if is_failing else "ok"
+
+
+def advise_more_nodes(runs_on: AllowedNodes) -> Fix:
+    """Return the fix for a service that lacks a node. A new member's may not run a restricted one."""
+    return Fix("invite" if runs_on.allows_any else "invite_own_node")
 
 
 def warn_about_service(

@@ -807,6 +807,8 @@ class Service(msgspec.Struct, frozen=True):
     """Whether its allowed nodes also confine the copies of its files that protocol 19 has or would get."""
     narrowing: Narrowing | None = None
     """The nodes to which its volume is moving, because its owner is about to exclude the others."""
+    former_members: tuple[MemberId, ...] = ()
+    """The members with a node that was allowed once, and may have kept what the service held then."""
 
     @property
     def pending_imports(self) -> list[str]:

@@ -1268,8 +1268,8 @@ def warn_about_private(private: tuple[str, ...]) -> Iterator[str]:
     """Yield a warning that these paths, which look private, are uploaded, if there are any."""
     if private:
         yield (
-            f"{_format_names(private)} will be uploaded too, and every member whose nodes may run the "
-            "service can read it. Remove it if that is not intended."
+            f"{_format_names(private)} will be uploaded too, and whoever may run the service can read it, "
+            "which is every member unless you restrict it. Remove it if that is not intended."
         )
 
 

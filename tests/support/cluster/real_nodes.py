@@ -332,7 +332,8 @@ async def deploy(
     async with node.client() as client:
         put = await client.put_object(directory)
         wanted = Specification(name, more.pop("environment", "static"), **more)
-        return await client.deploy(DeployRequest(wanted, put.object, put.size_bytes, replicas))
+        request = DeployRequest(wanted, put.object, put.size_bytes, replicas, relaxed_reads=True)
+        return await client.deploy(request)
 
 
 async def get_replica_locations(node: RealNode, name: str) -> dict[str, str]:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.api.services import DeployRequest
-from colla.model.service import AllowedNodes, SettingOrigins, SignedSpecification
+from colla.model.service import AllowedNodes, SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.service_settings import ServiceSettings, UpdateOutcome, has_chosen_nodes, revert_update
 from colla.node.api.deploy_settings import merge_request
 from colla.project.grants import GrantRequest, GrantRequiredError, list_new_requests
@@ -39,6 +39,18 @@ def test_a_program_that_sends_the_specification_back_chooses_no_nodes() -> None:
     body = DeployRequest(PRIVATE.specification, "", 0)
     merged = merge_request(body, PRIVATE.specification, PRIVATE)[0]
     assert (merged.specification.runs_on, merged.origins.runs_on) == (ANNA, "audience")
+
+
+@pytest.mark.parametrize(
+    ("source", "is_asked", "reads"),
+    [("api", False, "committed"), ("api", True, "relaxed"), ("files", False, "relaxed")],
+)
+def test_reads_are_relaxed_only_if_a_program_or_a_project_asks(
+    source: str, is_asked: bool, reads: str
+) -> None:
+    wanted = replace(OPEN, volume=VolumeSpec())
+    body = DeployRequest(wanted, "", 0, origins=SettingOrigins(source), relaxed_reads=is_asked)
+    assert merge_request(body, wanted, None)[0].specification.volume.reads == reads
 
 
 def test_a_rollback_keeps_the_nodes_of_the_audience_that_it_keeps() -> None:

@@ -62,6 +62,9 @@ class SingleMember:
     def author_of(self, record: object) -> RecordAuthor:
         return RecordAuthor(ADA, Role("member"))
 
+    def nodes(self) -> tuple[()]:
+        return ()
+
 
 class DeployedProject:
     """A directory, and the catalog to which it is deployed."""

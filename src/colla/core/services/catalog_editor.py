@@ -82,6 +82,7 @@ from colla.model.record import Record, RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
     EPOCH_MAX,
+    NAMED_MAX,
     REPLICAS_MAX,
     AllowedNodes,
     Author,
@@ -496,8 +497,16 @@ class CatalogEditor:
     ) -> AllowedNodesBody:
         known = self.catalog.entry(service).service
         revision = next_revision(self.catalog.count_access_revisions(service).runs_on)
-        body = AllowedNodesBody(runs_on, self._frontiers_of(service), origin, revision)
-        return self._confine_files(body, owner or known.owner, is_required=known.confines_files)
+        owner = owner or known.owner
+        excluded = (
+            node.member
+            for node in self._membership.nodes()
+            if known.allows_node(node.id, node.member) and not runs_on.admits(node.id, node.member, owner)
+            if (info := self._membership.member(node.member)) and info.has_permission(Permission.OFFER)
+        )
+        former = tuple(dict.fromkeys((*excluded, *known.former_members)))[:NAMED_MAX]
+        body = AllowedNodesBody(runs_on, self._frontiers_of(service), origin, revision, former_members=former)
+        return self._confine_files(body, owner, is_required=known.confines_files)
 
     def _confine_files(
         self, body: AllowedNodesBody, owner: MemberId, *, is_required: bool

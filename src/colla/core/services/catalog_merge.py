@@ -264,6 +264,7 @@ def merge_service(
         accepted_hosts=accepted.hosts,
         origin=_merge_origin(records),
         confines_files=allowed_nodes.confines_files,
+        former_members=allowed_nodes.former_members,
         preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
         origins=_merge_origins(body, replicas, allowed_nodes, by_command),
         release=msgspec.structs.replace(release, version=release.version + (revisions if release.id else 0)),

@@ -74,6 +74,7 @@ from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_b
 from colla.model.service import (
     BYTES_MAX,
     EPOCH_MAX,
+    NAMED_MAX,
     REPLICAS_MAX,
     AccessRevisions,
     AllowedNodes,
@@ -235,6 +236,8 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
     """Whether an allowed node is too old to get the confined files. The mark keeps the service off it."""
     narrowing: Narrowing | None = None
     """See `Service.narrowing`. It grants nothing, and a primary that ignores it only delays the move."""
+    former_members: Annotated[tuple[Annotated[MemberId, KEY], ...], Meta(max_length=NAMED_MAX)] = ()
+    """See `Service.former_members`."""
 
 
 class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):

@@ -34,7 +34,7 @@ from colla.core.volumes.rivals import explain_cut_off, explain_silence
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingKind
-from colla.model.findings import Finding, Fix, FixAction, warn_about_service
+from colla.model.findings import Finding, Fix, FixAction, advise_more_nodes, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import VOLUME_REPLICAS_MAX, Service
 from colla.model.text import ELSEWHERE
@@ -709,6 +709,7 @@ class VolumeWarnings:
     def __init__(self, context: Context, service: Service) -> None:
         self._service = service
         self._name = _format_service_name(context, service)
+        self._add_node = advise_more_nodes(service.specification.runs_on)
 
     def _warn(self, kind: FindingKind, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
         return [warn_about_service(self._name, kind, f"{self._name}: {clause}.", *fixes, hint=hint)]
@@ -721,7 +722,7 @@ class VolumeWarnings:
         has_stable_standby = any(node != status.primary for node in status.stable_nodes)
         if status.consistency == "available" and status.laptop_copies and not has_stable_standby:
             return self._note(kinds.SINGLE_DISK, f"{clause}, until a laptop has caught up")
-        fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else Fix("invite")
+        fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else self._add_node
         return self._warn(kinds.SINGLE_DISK, clause, fix)
 
     def about_halt(self, node_name: str, blocker: VolumeBlocker | None) -> list[Finding]:
@@ -760,10 +761,10 @@ class VolumeWarnings:
         if configuration.required_disks > 1 and len(configuration.voter_set.voters) == 2:
             text = "it has two voters and needs both for each write, so it stops if either fails"
             hint = "Add a volume replica, or set min_replicas = 1 under [volume]."
-            found += self._warn(kinds.TWO_VOTERS, text, Fix("invite"), hint=hint)
+            found += self._warn(kinds.TWO_VOTERS, text, self._add_node, hint=hint)
         elif configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             text = "automatic failover needs three nodes that accept the service and are usually online"
-            found += self._warn(kinds.NO_AUTOMATIC_FAILOVER, text, Fix("invite"), Fix("make_available"))
+            found += self._warn(kinds.NO_AUTOMATIC_FAILOVER, text, self._add_node, Fix("make_available"))
         return found
 
     def about_min_replicas(self, configuration: VolumeConfiguration) -> list[Finding]:
@@ -771,7 +772,7 @@ class VolumeWarnings:
         count = placement.count_copies_for_two_disks(self._service)
         if len(configuration.full_replicas) < count:
             when = f"{count} nodes have stored the volume"
-            fix = Fix("invite")
+            fix = self._add_node
         else:
             when = "a second node has caught up"
             fix = Fix("show_nodes")

@@ -128,6 +128,15 @@ def list_readers(core: Core, service: Service) -> tuple[str, ...]:
     return (*([ALL_MEMBERS] if is_for_all else []), *sorted(names))
 
 
+def list_former_readers(core: Core, service: Service) -> tuple[str, ...]:
+    """Return who can no longer read the service's data, but whose nodes may have what it held earlier."""
+    readers = list_readers(core, service)
+    if ALL_MEMBERS in readers:
+        return ()
+    former = dict.fromkeys((*service.former_members, service.specification.owner))
+    return tuple(sorted(name for name in map(core.member_name, former) if name not in readers))
+
+
 def find_exposure(core: Core, service: Service) -> Finding | None:
     """Return a warning if nodes outside the audience may run the service without its owner's choice."""
     specification = service.specification

@@ -7,6 +7,7 @@ import time
 from msgspec.structs import replace
 
 from colla.api.services import DeployRequest
+from colla.core.node import Core
 from colla.core.services.discovery import ExplainService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
@@ -24,6 +25,7 @@ from colla.model.service import (
 )
 from colla.model.service_settings import (
     AUDIENCE,
+    DEFAULT_READS,
     FILES,
     FILES_ANY,
     FLAG,
@@ -31,6 +33,7 @@ from colla.model.service_settings import (
     SITE_REPLICAS,
     VOLUME_CONSISTENCY,
     VOLUME_PATHS,
+    VOLUME_READS,
     VOLUME_SIZE,
     ServiceSettings,
     SettingChange,
@@ -79,6 +82,8 @@ def merge_request(
     have = current.specification
     origins = current.origins
     requested = replace(requested, **{name: getattr(have, name) for name in _NOT_REQUESTED})
+    if _leaves_reads_open(body):
+        requested = with_setting(requested, VOLUME_READS, DEFAULT_READS)
     kept = list_kept(have, origins, requested, asked, unset)
     if _keeps_earlier_paths(body, requested) and VOLUME_PATHS not in kept:
         kept.append(VOLUME_PATHS)
@@ -120,6 +125,13 @@ def merge_request(
         own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
         kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
     return merged, [path for path in kept if path != OWN_LOGIN]  # No deploy can unset that.
+
+
+def _leaves_reads_open(body: DeployRequest) -> bool:
+    """Return whether the request has `relaxed` reads only because that is the stored default."""
+    volume = body.specification.volume
+    is_chosen = body.relaxed_reads or body.origins.source == FILES
+    return volume is not None and volume.reads == "relaxed" and not is_chosen
 
 
 def _list_given_paths(body: DeployRequest) -> tuple[str, ...]:
@@ -175,6 +187,15 @@ def confine_to_audience(
         or has_chosen_nodes(before.specification.runs_on, before.origins)
     )
     return follow_audience(call.core, after) if is_decided else after
+
+
+def count_replicas(core: Core, body: DeployRequest, settings: ServiceSettings, confined: Service) -> int:
+    """Return the number of replicas. By default, a restricted site has no more than it has allowed nodes."""
+    is_default = body.replicas is None and settings.origins.replicas == FILES
+    if not is_default or confined.specification.runs_on.allows_any:
+        return settings.replicas
+    allowed = sum(confined.allows_node(node.id, node.member) for node in core.membership.nodes())
+    return min(settings.replicas, max(1, allowed))
 
 
 def _merge_own_login(body: DeployRequest, current: ServiceSettings | None) -> OwnLogin:

@@ -110,6 +110,7 @@ from colla.node.api.audience import (
     format_audience,
     format_runs_on,
     list_audience_nodes,
+    list_former_readers,
     list_readers,
     parse_audience,
     warn_about_audience,
@@ -120,6 +121,7 @@ from colla.node.api.container_output import explain_containers
 from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.deploy_settings import (
     confine_to_audience,
+    count_replicas,
     describe_changes,
     is_update_unstarted,
     merge_request,
@@ -257,6 +259,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         is_unfinished=bool(service.restore_source),
         runs_on=format_runs_on(core, service),
         readers=list_readers(core, service),
+        former_readers=list_former_readers(core, service),
         exposure=find_exposure(core, service),
         audience=format_audience(core, service),
         can_use=me is not None and can_use(core, service, me),
@@ -777,7 +780,9 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     settings, kept = merge_request(body, specification, current)
     settings = spare_old_nodes(core.context, settings)
     confined = confine_to_audience(call, body, settings, existing)
-    settings = ServiceSettings(confined.specification, settings.replicas, confined.origins)
+    settings = ServiceSettings(
+        confined.specification, count_replicas(core, body, settings, confined), confined.origins
+    )
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.services.keyring.encrypt_variables(existing, settings.specification)
         signed = core.services.signer.sign_deploy(existing, encrypted, kept)

@@ -185,7 +185,7 @@ def _blame_few_nodes(service: Service, volume: VolumeStatus | None, needed: int)
         )
     if not service.specification.runs_on.allows_any:
         clause = f"{too_few} of the allowed nodes are available and usually on"
-        hint = f"{hint} `colla service runs-on SERVICE --add MEMBER` allows more nodes.".strip()
+        hint = f"{hint} `colla service runs-on {service.name} --add MEMBER` allows more nodes.".strip()
         return _blame(kinds.FEW_NODES, clause, Fix("invite_own_node"), hint=hint)
     return _blame(kinds.FEW_NODES, f"{too_few} nodes are available and usually on", Fix("invite"), hint=hint)
 

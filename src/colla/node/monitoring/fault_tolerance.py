@@ -35,7 +35,7 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingKind
-from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.findings import Finding, Fix, advise_more_nodes, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.runtimes import explain_runtime_search
@@ -221,7 +221,7 @@ def _add_sites(
             fixes = [Fix("scale_volume", value="3")]
         elif len(eligible) < 3 and first.blocked_by != "data":
             hint = "Automatic failover needs a third site."
-            fixes = [Fix("invite")]
+            fixes = [advise_more_nodes(service.specification.runs_on)]
         else:
             hint = "Its copies spread by themselves over the sites that stay online and have space."
     return replace(
@@ -410,7 +410,7 @@ async def _describe_tolerance(
     findings = await _check_volume(local, service, volume) if volume else []
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
     findings += _check_runtimes(local.core, service)
-    findings += [_describe_unstable(name, unstable, without_unstable, volume)] if unstable else []
+    findings += [_describe_unstable(name, service, unstable, without_unstable, volume)] if unstable else []
     findings += _check_jobs(local, service)
     risk = find_cause(local.core.context, observed, service, name, infos.values())
     standbys = list_standbys(local.core, observed, service)
@@ -484,7 +484,7 @@ def _describe_unprepared(core: Core, observed: GroupObservation, service: Servic
 
 
 def _describe_unstable(
-    display_name: str, nodes: list[str], blocker: Blocker, volume: VolumeStatus | None
+    display_name: str, service: Service, nodes: list[str], blocker: Blocker, volume: VolumeStatus | None
 ) -> Finding:
     """Return a warning that the service needs nodes that are often offline."""
     more = f" and {len(nodes) - NODES_NAMED_MAX} more" if len(nodes) > NODES_NAMED_MAX else ""
@@ -496,7 +496,13 @@ def _describe_unstable(
     if volume and volume.voter_sets and (blocker in ("quorum", "disks") or not volume.stable_nodes):
         return warn_about_service(display_name, kinds.NODES_OFTEN_OFFLINE, text, Fix("make_available"))
     hint = "It needs a node that stays on."
-    return warn_about_service(display_name, kinds.NODES_OFTEN_OFFLINE, text, Fix("invite"), hint=hint)
+    return warn_about_service(
+        display_name,
+        kinds.NODES_OFTEN_OFFLINE,
+        text,
+        advise_more_nodes(service.specification.runs_on),
+        hint=hint,
+    )
 
 
 def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, NodePlatform]) -> Finding:

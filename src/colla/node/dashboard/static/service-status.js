@@ -154,6 +154,7 @@ function Details({ service, status, refresh }) {
     [labels.access, isPublic ? labels.public : restricted],
     [labels.audience, service.audience.map(entry => labels.audiences[entry] || entry).join(', ')],
     [labels.readers, labels.listReaders(service.readers) + (isPublic ? labels.publicReaders : '')],
+    ...service.former_readers.length ? [[labels.formerReaders, service.former_readers.join(', ')]] : [],
     ...command.length && !service.origins.app
       ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
     ...raw_tcp ? [[labels.connect, html`<samp>colla port-forward ${service.name}</samp>`]] : [],

@@ -246,6 +246,7 @@ export const texts = {
     changeAudience: 'Change who may use it',
     saveAudience: 'Set audience',
     readers: 'Who can read its data',
+    formerReaders: 'Who may still have earlier data',
     listReaders: names =>
       `${names.map(name => name === 'members' ? 'All members' : name).join(', ')} and administrators`,
     publicReaders: ', and anyone as far as the app shows it',
