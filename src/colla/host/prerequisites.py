@@ -22,7 +22,9 @@ from typing import Final
 import msgspec
 
 from colla.host import apparmor, bubblewrap, service_units
+from colla.host.restic_program import find_restic
 from colla.model import finding_kinds as kinds
+from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingCode, FindingKind
 from colla.platforms import get_user_id
 
@@ -128,7 +130,7 @@ def find_missing_prerequisites() -> list[MissingPrerequisite]:
         _check_podman(),
         _check_memory_cgroup(),
         _check_program(kinds.GIT, "deploy from Git URLs"),
-        _check_program(kinds.RESTIC, "make or restore backups"),
+        _check_program(kinds.RESTIC, "make or restore backups") or _check_restic_version(),
     )
     missing = [*for_programs, *filter(None, others)]
     return missing if _find_package_manager() else list(map(_leave_packages_to_owner, missing))
@@ -212,6 +214,14 @@ def _check_program(check: FindingKind, purpose: str) -> MissingPrerequisite | No
     return MissingPrerequisite(
         name, f"This computer cannot {purpose}, because {name} is not installed.", (name,)
     )
+
+
+def _check_restic_version() -> MissingPrerequisite | None:
+    try:
+        find_restic()
+    except CollaError as error:
+        return MissingPrerequisite(kinds.RESTIC.code, error.message, hint=error.hint)
+    return None
 
 
 def _check_sandbox() -> MissingPrerequisite | None:

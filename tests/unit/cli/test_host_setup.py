@@ -123,6 +123,13 @@ def test_only_what_is_missing_is_installed(colla: RunColla, computer: Computer) 
     assert command.startswith("su -l -c") and command.endswith("--no-remove restic'")
 
 
+def test_a_restic_that_is_too_old_is_named(colla: RunColla, computer: Computer) -> None:
+    computer.install(*TOOLS)
+    computer.write("bin/restic", "#!/bin/sh\necho restic 0.12.1 compiled with go1.18.1 on linux/amd64\n")
+    check = read_checks(colla)["restic"]
+    assert "is version 0.12" in check["text"] and "restic.net" in check["hint"]
+
+
 def test_ubuntu_gets_its_apparmor_profile_in_the_same_command(colla: RunColla, computer: Computer) -> None:
     computer.write("proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1\n")
     command = find_command(colla("doctor"))

@@ -17,7 +17,6 @@ import os
 import random
 import re
 import secrets
-import shutil
 import signal
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
@@ -32,6 +31,7 @@ import msgspec
 import psutil
 
 from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
+from colla.host.restic_program import find_restic
 from colla.model import finding_kinds as kinds
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.findings import Finding
@@ -99,6 +99,15 @@ class ResticSummary(msgspec.Struct, frozen=True):
     files_unmodified: int
     data_added: int
     total_bytes_processed: int
+
+
+class _ResticMessage(msgspec.Struct, frozen=True):
+    """A line of restic's errors with `--json`. Since version 0.18, its last words are one too."""
+
+    message_type: str
+    message: str = ""
+    error: object = None
+    item: str = ""
 
 
 class ResticSnapshot(msgspec.Struct, frozen=True):
@@ -358,8 +367,7 @@ class ResticRepository:
 
         Source: https://restic.readthedocs.io/en/stable/077_troubleshooting.html
         """
-        version = re.findall(rb"\d+", await self._run("version"))[:2]
-        if tuple(map(int, version)) >= REPAIR_VERSION:
+        if (await asyncio.to_thread(find_restic)).version >= REPAIR_VERSION:
             await self._run("repair", "index")
             if corrupt_packs:
                 with self._make_scratch() as directory:  # restic leaves a copy of each pack there.
@@ -462,6 +470,7 @@ class ResticRepository:
         if not code or (code == UNREAD_FILES_STATUS and 0 < errors.count(UNREAD_FILE_TEXT) <= len(lost)):
             return output
         address = self._address
+        errors = "\n".join(map(_decode_error_line, errors.splitlines()))
         if "wrong password" in errors:
             hint = "Run `colla join RECOVERY_FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
@@ -527,9 +536,7 @@ class ResticRepository:
         cache: Path,
         url: str,
     ) -> tuple[int, bytes, str]:
-        if (program := shutil.which("restic")) is None:
-            hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
-            raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
+        program = (await asyncio.to_thread(find_restic)).path
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
             **self.target.credentials,
             "RESTIC_REPOSITORY": url,
@@ -568,6 +575,17 @@ class ResticRepository:
             running.cancel()
         output, errors = running.result()
         return await process.wait(), output, errors.decode(errors="replace")
+
+
+def _decode_error_line(line: str) -> str:
+    """Return the words of a line of restic's errors, which may be JSON."""
+    try:
+        decoded = msgspec.json.decode(line, type=_ResticMessage)
+    except DECODE_ERRORS:
+        return line
+    # Older versions have no `message`, but the fields of Go's error, which say nothing to a user.
+    cause = decoded.error.get("message") if isinstance(decoded.error, dict) else None
+    return decoded.message or str(cause or f"{decoded.item or 'a file'} cannot be read")
 
 
 def _list_lost_file_tags(omissions: Sequence[CollaError]) -> list[str]:

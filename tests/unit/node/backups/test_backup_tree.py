@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import os
+import re
 import shutil
 import subprocess
 import tracemalloc
@@ -334,6 +336,56 @@ async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setenv("PATH", str(tmp_path))
     with raises_code("restic_missing", match="apt install restic"):
         await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).create()
+
+
+def install_restic(directory: Path, monkeypatch: pytest.MonkeyPatch, version: str, script: str) -> None:
+    program = directory / "restic"
+    program.write_text(f'#!/bin/sh\n[ "$1" != version ] || exec echo restic {version} compiled\n{script}\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+
+
+async def test_a_restic_that_is_too_old_never_touches_the_repository(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install_restic(tmp_path, monkeypatch, "0.12.1", f"touch {tmp_path}/used")
+    repository = ResticRepository(BackupTarget(str(tmp_path / "disk"), "key"), tmp_path / "cache")
+    with raises_code("restic_missing", match="is version 0.12"):
+        await repository.create()
+    assert not (tmp_path / "used").exists()
+    install_restic(tmp_path, monkeypatch, "0.14.0", f"touch {tmp_path}/used")
+    await repository.create()
+    assert (tmp_path / "used").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "reason"),
+    [
+        (
+            {"message_type": "exit_error", "message": "Fatal: no config\nIs there a repository at it?\n/x"},
+            "no_repository",
+            "(no config)",
+        ),
+        (
+            {"message_type": "exit_error", "message": 'Fatal: "pass<word>" is bad'},
+            "backup_failed",
+            '"…" is bad)',
+        ),
+        ({"message_type": "error", "error": {"message": "a: I/O error"}}, "backup_failed", ": a: I/O error)"),
+        (
+            {"message_type": "error", "error": {"Op": "read"}, "item": "a"},
+            "backup_failed",
+            ": a cannot be read)",
+        ),
+    ],
+)
+async def test_errors_in_json_are_shown_as_words(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: dict[str, object], code: str, reason: str
+) -> None:
+    (tmp_path / "errors").write_text(json.dumps(line).replace("<", "\\u003c"))  # Go escapes it like this.
+    install_restic(tmp_path, monkeypatch, "0.19.0", f"cat {tmp_path}/errors >&2; exit 1")
+    with raises_code(code, match=re.escape(reason)):
+        await ResticRepository(BackupTarget("/x", "pass<word>"), tmp_path / "cache").list_snapshots()
 
 
 async def back_up(volume: BackedUpVolume, repository: ResticRepository) -> ResticSummary:
