@@ -18,6 +18,7 @@ LINUX_ONLY = (
     "environments/home_mounts.py", "environments/host_programs.py", "recipes/wiki/",
     "environments/terminal.py", "node/volumes/ingest/sidecar_socket.py", "node/volumes/mount/",
     "volume_fs/connections.py", "volume_fs/mount.py", "volume_fs/server.py",
+    "host/encrypted_home.py",
     # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/transfer/directory_import.py",
     "node/backups/plain_copy.py", "node/backups/version_mount.py", "volume_fs/fixed_version.py",

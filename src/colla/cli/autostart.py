@@ -1,7 +1,7 @@
 """The setup that `colla node autostart`, `colla group create` and `colla join` share, and its diagnosis.
 
 `colla.host.service_units` owns the files. This module decides what to tell the user, and never reports a
-start at boot unless systemd has loaded the unit and lingering is on.
+start at boot unless systemd has loaded the unit, lingering is on, and the node's files need no login.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from typing import Annotated
 import typer
 
 from colla.cli.output import CommandOutput
-from colla.host import service_units
+from colla.host import encrypted_home, service_units
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.platforms import IS_LINUX, IS_MACOS
 
 AUTOSTART_VARIABLE = "COLLA_AUTOSTART"
+STARTS_AT_LOGIN = (
+    "The node starts when you log in, and not at boot, because its files are encrypted until then."
+)
 AutostartOption = Annotated[
     bool | None,
     typer.Option(
@@ -72,10 +75,15 @@ def enable_autostart(out: CommandOutput, directory: Path) -> list[Path]:
         return [agent]
     is_new = service_units.find_unit(directory) is None
     unit = service_units.write_unit(directory)
+    is_locked = encrypted_home.is_unlocked_at_login(directory)
     refusal = ""
     try:
-        # This comes first, because it starts the user's systemd instance if no login has done so.
-        service_units.enable_linger()
+        if is_locked:
+            service_units.write_desktop_entry(unit)
+            service_units.undo_linger()
+        else:
+            # This comes first, because it starts the user's systemd instance if no login has done so.
+            service_units.enable_linger()
     except CollaError as error:
         refusal = error.message
     try:
@@ -86,11 +94,26 @@ def enable_autostart(out: CommandOutput, directory: Path) -> list[Path]:
             service_units.remove_autostart(directory)
         hint = "Log in directly as this user, not through su or sudo, and run `colla node autostart`."
         raise CollaError(error.code, error.message, hint) from None
+    if is_locked:
+        finding = _describe_start_at_login()
+        out.warn(f"{finding.text} {finding.hint}")
+        return [unit.path, unit.link, unit.desktop_entry]
     if service_units.is_lingering():
         out.note("The node starts at boot. Turn this off with `colla node autostart --remove`.")
     else:
         out.warn(f"The node runs only while you are logged in. {refusal} {_suggest_linger()}")
     return [unit.path, unit.link]
+
+
+def _describe_start_at_login() -> Finding:
+    hint = "Log in after each boot and stay logged in, or run colla as a user whose files are not encrypted."
+    if service_units.is_lingering():
+        user = shlex.quote(service_units.get_user_name())
+        hint = (
+            "Lingering is on, so only a login to the desktop starts it. For other logins, run "
+            f"`sudo loginctl disable-linger {user}`."
+        )
+    return Finding("warning", kinds.AUTOSTART.code, STARTS_AT_LOGIN, hint)
 
 
 def _suggest_linger() -> str:
@@ -121,6 +144,13 @@ def check_autostart(directory: Path, pid: int | None) -> Finding:
         return warn(off)
     if not Path(service_units.read_unit_command(unit.path)[0]).exists():
         return warn(f"{unit.path.name} starts another installation of colla.")
+    if encrypted_home.is_unlocked_at_login(directory):
+        if unit.desktop_entry.exists():
+            return _describe_start_at_login()
+        text = (
+            "The node does not start by itself, because its files are encrypted when systemd looks for them."
+        )
+        return warn(text, "Run `colla node autostart`, which makes it start when you log in.")
     if not service_units.is_lingering():
         text = "The node stops when you log out and does not start at boot, because lingering is off."
         return warn(text, "Run `colla node autostart`, which turns it on.")

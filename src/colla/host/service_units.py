@@ -67,6 +67,14 @@ TimeoutStopSec=60
 [Install]
 WantedBy=default.target
 """
+DESKTOP_ENTRY_TEMPLATE = """\
+# Written by `colla node autostart`. systemd misses the unit if it starts before the home is unlocked.
+[Desktop Entry]
+Type=Application
+Name=colla node
+Exec=sh -c "systemctl --user daemon-reload && systemctl --user start {unit}"
+NoDisplay=true
+"""
 
 
 class SystemdUnit:
@@ -77,6 +85,8 @@ class SystemdUnit:
         self.directory = directory
         self.link = path.parent / WANTS_DIRECTORY / path.name
         """The link that `systemctl --user enable` would create."""
+        self.desktop_entry = path.parents[2] / "autostart" / path.with_suffix(".desktop").name
+        """What starts the unit at a login to the desktop, if the home directory is encrypted."""
 
     def read_main_pid(self) -> int:
         """Return the pid of the unit's process, or 0. Raises like `run_systemctl`."""
@@ -247,6 +257,13 @@ def write_unit(directory: Path) -> SystemdUnit:
     return unit
 
 
+def write_desktop_entry(unit: SystemdUnit) -> None:
+    """Make a login to the desktop start the unit. Raises `OSError`."""
+    unit.desktop_entry.parent.mkdir(exist_ok=True)
+    text = DESKTOP_ENTRY_TEMPLATE.format(unit=unit.path.name)
+    write_atomically(unit.desktop_entry, text.encode(), _write_and_sync)
+
+
 def _write_and_sync(path: Path, data: bytes) -> None:
     path.write_bytes(data)
     sync_path(path)
@@ -267,6 +284,15 @@ def enable_linger() -> None:
         _run("loginctl", "--no-ask-password", "enable-linger", get_user_name())
         get_unit_directory().mkdir(parents=True, exist_ok=True)
         (get_unit_directory() / LINGER_MARKER).touch()
+
+
+def undo_linger() -> None:
+    """Turn lingering off if colla turned it on, and only colla needs it. Raises like `enable_linger`."""
+    marker = get_unit_directory() / LINGER_MARKER
+    own = [unit.link for unit in list_units()]
+    if marker.exists() and all(link in own for link in marker.parent.glob("*.wants/*")):
+        _run("loginctl", "--no-ask-password", "disable-linger", get_user_name())
+        marker.unlink()
 
 
 def find_launchd_agent(directory: Path) -> Path:
@@ -333,7 +359,7 @@ def remove_autostart(directory: Path) -> list[Path]:
         return [agent]
     if (unit := find_unit(directory)) is None:
         return []
-    removed = [path for path in (unit.path, unit.link) if os.path.lexists(path)]
+    removed = [path for path in (unit.path, unit.link, unit.desktop_entry) if os.path.lexists(path)]
     for path in removed:
         path.unlink()
     if has_systemd():
@@ -347,12 +373,11 @@ def remove_autostart(directory: Path) -> list[Path]:
 
 
 def _undo_shared_setup(units: Path) -> None:
-    marker = units / LINGER_MARKER
-    if marker.exists() and has_systemd() and not any(units.glob("*.wants/*")):
+    if has_systemd():
         # Lingering without units is harmless, so a refusal must not fail the removal.
         with contextlib.suppress(CollaError):
-            _run("loginctl", "--no-ask-password", "disable-linger", get_user_name())
-    marker.unlink(missing_ok=True)
-    for path in (units / WANTS_DIRECTORY, units, units.parent):
+            undo_linger()
+    (units / LINGER_MARKER).unlink(missing_ok=True)
+    for path in (units / WANTS_DIRECTORY, units, units.parent, units.parents[1] / "autostart"):
         with contextlib.suppress(OSError):  # The directory holds other files.
             path.rmdir()

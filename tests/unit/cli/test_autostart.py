@@ -8,6 +8,7 @@ import plistlib
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -106,6 +107,50 @@ def test_refused_lingering_is_not_called_a_start_at_boot(
     printed = colla("node", "autostart").stderr
     assert "sudo loginctl enable-linger ana" in printed and "starts at boot" not in printed
     assert "lingering is off" in check_autostart(home / "club", None).text
+
+
+@pytest.fixture(params=["ecryptfs", "fuse.gocryptfs", "homed", "pam_mount"])
+def encrypt_home(
+    request: pytest.FixtureRequest, systemd: FakeSystemd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Callable[[], None]:
+    def encrypt() -> None:
+        mount = SimpleNamespace(mountpoint=str(Path.home()), fstype=request.param, device="/home/.private")
+        if request.param == "homed":
+            (Path.home() / ".identity").write_text("{}")
+        elif request.param == "pam_mount":
+            mount.device = "/dev/mapper/_dev_sda3"
+            (tmp_path / "fstab").write_text("/dev/mapper/root / ext4 defaults 0 1\n")
+            monkeypatch.setattr("colla.host.encrypted_home.FSTAB", tmp_path / "fstab")
+        monkeypatch.setattr("psutil.disk_partitions", lambda all: [mount])
+
+    return encrypt
+
+
+@pytest.mark.parametrize("was_set_up", [False, True])
+def test_an_encrypted_home_starts_the_node_at_login(
+    colla: RunColla, home: Path, systemd: FakeSystemd, encrypt_home: Callable[[], None], was_set_up: bool
+) -> None:
+    if was_set_up:  # As 0.2.0 did, which took no notice of the encryption.
+        colla("node", "autostart")
+    encrypt_home()
+    assert check_autostart(home / "club", None).status == "warning"
+    printed = " ".join(colla("node", "autostart").stderr.split())
+    assert "starts when you log in" in printed and "starts at boot" not in printed
+    assert not systemd.linger.exists()
+    entry = Path.home() / ".config/autostart/colla-club.desktop"
+    assert "daemon-reload && systemctl --user start colla-club.service" in entry.read_text()
+    assert "starts when you log in" in check_autostart(home / "club", None).text
+    colla("node", "autostart", "--remove")
+    assert not entry.exists()
+
+
+def test_the_users_own_lingering_is_named_with_an_encrypted_home(
+    colla: RunColla, home: Path, systemd: FakeSystemd, encrypt_home: Callable[[], None]
+) -> None:
+    systemd.linger.touch()
+    encrypt_home()
+    colla("node", "autostart")
+    assert systemd.linger.exists() and "disable-linger ana" in check_autostart(home / "club", None).hint
 
 
 def test_unreachable_systemd_leaves_no_unit(colla: RunColla, systemd: FakeSystemd) -> None:
