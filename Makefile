@@ -118,9 +118,10 @@ soak: $(INSTALLED) ## run three sites under random faults for an hour, and check
 test-compose: $(INSTALLED) ## start each catalog app with stub images and check it against its Compose file (ARGS="ghost")
 	@PYTHONPATH=tests nice -n 19 $(BIN)/python tools/compose_conformance.py $(ARGS)
 
-lock: $(INSTALLED) ## update requirements.lock from pyproject.toml (UPGRADE=1 picks the newest versions), and Caddy's pins
+lock: $(INSTALLED) ## update requirements.lock from pyproject.toml (UPGRADE=1 picks the newest versions), and the pins of Caddy and Coolify
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)
 	@$(BIN)/python tools/lock_caddy.py
+	@$(BIN)/python tools/lock_coolify.py
 
 clean: ## remove .venv, build output and caches
 	@rm -rf .venv dist htmlcov .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

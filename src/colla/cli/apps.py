@@ -283,7 +283,7 @@ async def _install_app(
         options = await _check_needs(context, app, options, may_ask=not yes, must_fit=wait_s is not None)
     if not options.user_header and _needs_setup(app, replaced):
         options = replace(options, own_login="setup")  # It opens nothing until the owner says so.
-    await _deploy_app(context, app, options, secrets, wait_s)
+    await _deploy_app(context, app, options, secrets, wait_s, is_update=is_update)
     for line in app.list_first_steps(name):
         context.out.note(line)
     if not (is_update or context.out.json):
@@ -297,7 +297,7 @@ def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
 
     if not all(map(is_confirmation, names or ())):
         raise typer.BadParameter(
-            "an app can only be granted hide:PATH, discard, narrow, one-copy or old-nodes",
+            "an app can only be granted hide:PATH, database:NAME, discard, narrow, one-copy or old-nodes",
             param_hint="--grant",
         )
     return tuple(names or ())
@@ -407,11 +407,13 @@ async def _deploy_app(
     options: DeployOptions,
     secrets: dict[str, str],
     wait_s: float | None,
+    *,
+    is_update: bool = True,
 ) -> None:
     from colla.project.app_catalog import unpack_app
     from colla.project.staging import stage_in
 
-    if not (app.starter or app.source):
+    if app.needs_fetch(is_update=is_update):
         context.out.note(f"Adding Coolify's catalog, which has the Compose file of {app.name}.")
         app = _open_app_catalog(context).fetch_known_app(app.name)
     with stage_in(context.home):
@@ -439,8 +441,9 @@ async def upgrade_apps(
     """Upgrade installed apps to newer images, catalog definitions or starter recipes.
 
     The command reloads each app's catalog and pulls its images. An upgrade keeps the app's data, settings
-    and secrets. colla takes a snapshot first, and lets no request reach the new version until it is healthy.
-    If it does not become healthy, the previous version and the snapshot are restored together.
+    and secrets, and the major version of its database. colla takes a snapshot first, and lets no request
+    reach the new version until it is healthy. If it does not become healthy, the previous version and the
+    snapshot are restored together.
 
     Examples:
         colla app upgrade --check
@@ -462,7 +465,7 @@ async def upgrade_apps(
     failures: dict[str, CollaError] = {}
     for service in selected:
         try:
-            app, upgrade = await _find_upgrade(context, finder, service)
+            app, upgrade = await _find_upgrade(context, finder, service, grants)
             found.append(upgrade)
             if upgrade.changes and not check:
                 context.confirm(f"Upgrade {service.name}?", yes, f"{service.name} was not upgraded.")
@@ -502,7 +505,7 @@ async def _select_services(context: CommandContext, names: list[str]) -> list[Se
 
 
 async def _find_upgrade(
-    context: CommandContext, finder: AppUpgradeFinder, service: ServiceInfo
+    context: CommandContext, finder: AppUpgradeFinder, service: ServiceInfo, grants: tuple[str, ...]
 ) -> tuple[CatalogApp, AppUpgrade]:
     """Compare a service with the current definition of its app, print the result, and return both."""
     from colla.project.app_upgrades import compare_app, require_upgradable
@@ -519,7 +522,7 @@ async def _find_upgrade(
         group = list_group_platforms(await client.list_nodes(), service.specification.environment)
     with context.out.show_progress(f"{service.name}: looking for a newer version") as progress:
         app = finder.fetch_app(origin)
-        upgrade = compare_app(app, service, secrets, group, progress.update)
+        upgrade = compare_app(app, service, secrets, group, progress.update, grants)
     if not context.out.json:
         state = f"can be upgraded to {' and '.join(upgrade.changes)}" if upgrade.changes else "is up to date"
         context.out.print_text(f"{service.name} {state}.")

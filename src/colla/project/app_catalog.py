@@ -5,6 +5,9 @@ base64) and optionally `slogan`, `documentation`, `category`, `tags`, `logo` and
 stored when it is added, for all groups on this machine, so an installed app is exactly the one that was
 shown.
 
+In Coolify's own catalog, the well-known apps come from the commit that `coolify_pin.json` names, because
+colla's corrections fit only the text that they were written for.
+
 Added catalogs are untrusted. Their apps cannot read local files, build images, make themselves public or take
 the name of a starter app.
 """
@@ -67,9 +70,15 @@ FETCH_TIMEOUT_S: Final = 30.0
 CATALOG_HINT: Final = "Pass `coolify` for Coolify's public catalog, or the URL or path of one in its format."
 COOLIFY: Final = "coolify"
 """The word that stands for the URL of Coolify's public catalog."""
-COOLIFY_URL: Final = (
+COOLIFY_FILE_URL: Final = (
+    "https://raw.githubusercontent.com/coollabsio/coolify/{commit}/templates/service-templates-latest.json"
+)
+COOLIFY_URL: Final = COOLIFY_FILE_URL.format(commit="HEAD")
+LEGACY_COOLIFY_URL: Final = (
     "https://raw.githubusercontent.com/coollabsio/coolify/HEAD/templates/service-templates.json"
 )
+"""What 0.2.0 stored. That file has a host wherever a template means a URL."""
+COOLIFY_PIN_FILE: Final = Path(__file__).with_name("coolify_pin.json")
 COOLIFY_URL_VARIABLE: Final = "COLLA_COOLIFY_CATALOG"
 OTHER_CATEGORY: Final = "other"
 CATEGORY_SYNONYMS: Final = {
@@ -83,6 +92,18 @@ CATEGORY_SYNONYMS: Final = {
     "vpn": "networking",
 }
 ICON_PATH: Final = re.compile(r"[\w/@.-]{1,200}\.(?:svg|png|jpe?g|webp|gif|ico)", re.ASCII)
+
+
+class CoolifyPin(msgspec.Struct, frozen=True):
+    """A commit of Coolify's repository, and the SHA-256 of its catalog."""
+
+    commit: str
+    sha256: str
+
+
+def read_coolify_pin() -> CoolifyPin:
+    """Return the commit from which the well-known apps come. `make lock` advances it."""
+    return msgspec.json.decode(COOLIFY_PIN_FILE.read_bytes(), type=CoolifyPin)
 
 
 class _CatalogEntry(msgspec.Struct):
@@ -113,6 +134,7 @@ class CatalogApp(msgspec.Struct, frozen=True):
         source: The URL or path of its catalog. It is empty for a starter app.
         tested: What colla's developers have run of it on colla, or "" for nothing. Only an app that has
             this is recommended, and no catalog can set it.
+        commit: The pinned commit of Coolify's repository from which it came, or "".
     """
 
     name: str
@@ -133,6 +155,13 @@ class CatalogApp(msgspec.Struct, frozen=True):
     usage: str = ""
     source: str = ""
     tested: str = ""
+    commit: str = ""
+
+    def needs_fetch(self, *, is_update: bool) -> bool:
+        """Return whether `fetch_known_app` must provide it. A change of settings keeps an older template."""
+        if self.source == COOLIFY_URL and self.name in read_known_apps():
+            return not is_update and self.commit != read_coolify_pin().commit
+        return not (self.starter or self.source)
 
     def matches(self, query: str) -> bool:
         """Return whether each word of `query` occurs in the name, description, category or tags."""
@@ -199,15 +228,41 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
         CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
     """
     source = normalize_source(source)
+    entries = _parse_entries(source, download_catalog(source))
+    commits: dict[str, str] = {}
+    if source == COOLIFY_URL:
+        pin = read_coolify_pin()
+        url = COOLIFY_FILE_URL.format(commit=pin.commit)
+        data = download_catalog(url)
+        if hashlib.sha256(data).hexdigest() != pin.sha256:
+            text = f"{url} is not the file that colla expects."
+            raise CollaError("bad_catalog", text, "Check for a proxy that changes it, and try again.")
+        pinned = {
+            name: entry for name, entry in _parse_entries(url, data).items() if name in read_known_apps()
+        }
+        entries |= pinned
+        commits = dict.fromkeys(pinned, pin.commit)
+    apps = (_build_app(name, entry, to_dns_label(only) in ("", name)) for name, entry in entries.items())
+    return AppCatalog(
+        source, tuple(replace(app, source=source, commit=commits.get(app.name, "")) for app in apps)
+    )
+
+
+def download_catalog(source: str) -> bytes:
+    """Return a catalog's bytes, up to one more than the limit. Raises `CollaError` (`bad_catalog`)."""
     try:
         with (
             urllib.request.build_opener(_CatalogRedirects).open(source, timeout=FETCH_TIMEOUT_S)
             if is_url(source)
             else Path(source).open("rb") as stream
         ):
-            data = stream.read(CATALOG_BYTES_MAX + 1)
+            data: bytes = stream.read(CATALOG_BYTES_MAX + 1)
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise CollaError("bad_catalog", f"{source} cannot be read: {error}.", CATALOG_HINT) from None
+    return data
+
+
+def _parse_entries(source: str, data: bytes) -> dict[str, _CatalogEntry]:
     try:
         content = decode_text(data) if len(data) <= CATALOG_BYTES_MAX else "{}"
         entries = msgspec.json.decode(content, type=dict[str, _CatalogEntry])
@@ -219,14 +274,7 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
             f"{CATALOG_BYTES_MAX >> 20} MiB."
         )
         raise CollaError("bad_catalog", text, CATALOG_HINT)
-    named = {to_dns_label(name): entry for name, entry in entries.items() if to_dns_label(name)}
-    return AppCatalog(
-        source,
-        tuple(
-            replace(_build_app(name, entry, to_dns_label(only) in ("", name)), source=source)
-            for name, entry in named.items()
-        ),
-    )
+    return {to_dns_label(name): entry for name, entry in entries.items() if to_dns_label(name)}
 
 
 def read_catalog_with_limits(source: str, only: str = "") -> AppCatalog:
@@ -238,6 +286,8 @@ def normalize_source(source: str) -> str:
     """Return the URL or absolute path of a catalog that is given by URL, by path or as `coolify`."""
     if source == COOLIFY:
         source = os.environ.get(COOLIFY_URL_VARIABLE) or COOLIFY_URL
+    if source == LEGACY_COOLIFY_URL:
+        return COOLIFY_URL
     return source if is_url(source) else str(Path(source).absolute())
 
 
@@ -247,7 +297,9 @@ def _hash_text(text: str) -> str:
 
 def hash_source(source: str) -> str:
     """Return the short hash that identifies the catalog at a URL or path, as in `AppOrigin.catalog`."""
-    return _hash_text(normalize_source(source))
+    source = normalize_source(source)
+    # Services and stored catalogs know Coolify's by the hash of its first URL.
+    return _hash_text(LEGACY_COOLIFY_URL if source == COOLIFY_URL else source)
 
 
 def find_icon_url(app: CatalogApp) -> str:
@@ -404,6 +456,13 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
 
+def _convert_source(catalog: AppCatalog) -> AppCatalog:
+    if catalog.source != LEGACY_COOLIFY_URL:
+        return catalog
+    apps = tuple(replace(app, source=COOLIFY_URL) for app in catalog.apps)
+    return replace(catalog, source=COOLIFY_URL, apps=apps)
+
+
 class AppCatalogStore:
     """The app catalogs that are stored in this machine's data directory. All methods block."""
 
@@ -424,7 +483,7 @@ class AppCatalogStore:
                 content = path.read_bytes()
                 header = msgspec.json.decode(content, type=FormatHeader)
                 check_format_version(path, header.format_version, CATALOG_VERSION)
-                found.append(msgspec.json.decode(content, type=AppCatalog))
+                found.append(_convert_source(msgspec.json.decode(content, type=AppCatalog)))
             except DECODE_ERRORS:
                 raise CollaError(
                     "bad_catalog", f"{path} is corrupt.", "Delete the file, and add its catalog again."

@@ -138,6 +138,7 @@ def compare_app(
     secrets: dict[str, str | None],
     group: Sequence[NodePlatform],
     report: engine.ProgressReporter,
+    grants: tuple[str, ...] = (),
 ) -> AppUpgrade:
     """Return how `app` differs from what `service` runs. This pulls the app's images, and blocks.
 
@@ -145,6 +146,7 @@ def compare_app(
         app: The result of `AppUpgradeFinder.fetch_app` for the service.
         secrets: The service's secrets, in which its variables and so its image tags may be stored.
         group: The result of `list_group_platforms` for the service's environment.
+        grants: Those of the upgrade.
     Raises:
         CollaError: `image_not_pulled` if a registry cannot be asked, `not_supported` if the service has a
             newer recipe than `app`, or an error of `read_compose`.
@@ -163,9 +165,10 @@ def compare_app(
         for python in list_missing_pythons(group, service.specification.platforms):
             changes.append(f"a version for Python {python}")
     else:
-        with unpack_app(app, DeployOptions(name=service.name)) as (path, inputs):
+        with unpack_app(app, DeployOptions(name=service.name, grants=grants, upgrade=True)) as (path, inputs):
             inputs = recall_compose_inputs(inputs, service, secrets)
             project = call_with_limits(partial(read_compose, path, inputs), f"The app {app.name}")
+        warnings += project.database_notes
         if is_changed:
             changes.append("a newer definition from its catalog")
             warnings += inputs.warnings
@@ -176,12 +179,17 @@ def compare_app(
             warnings.append(f"The new definition needs values for {', '.join(missing)}.")
         else:
             changes += _find_newer_images(project, installed, group, report)
-            warnings += _preview_hidden_data(project, service) if changes else []
+            warnings += _preview_hidden_data(project, service, report) if changes else []
     return AppUpgrade(service.name, app.name, tuple(changes), tuple(warnings), current.definition)
 
 
-def _preview_hidden_data(project: ComposeProject, service: ServiceInfo) -> list[str]:
-    volumes = {place: engine.list_image_volumes(image.name) for place, image in project.images.items()}
+def _preview_hidden_data(
+    project: ComposeProject, service: ServiceInfo, report: engine.ProgressReporter
+) -> list[str]:
+    resolve = project.create_puller(report).resolve
+    volumes = {
+        place: engine.list_image_volumes(resolve(image.name)) for place, image in project.images.items()
+    }
     specification = mount_image_volumes(project.plan, project.plan.path, volumes)
     plan = msgspec.structs.replace(project.plan, specification=specification)
     return warn_about_hidden_data(plan, service.specification)
@@ -196,10 +204,11 @@ def _find_newer_images(
     changes = []
     for image in project.images.values():
         engine.check_registry(image.name)
+        reference = project.create_puller(report).resolve(image.name)
         if image.platform:
-            engine.refresh_image(image.name, report, image.platform)
+            engine.refresh_image(reference, report, image.platform)
         else:
-            refresh_first_variant(image.name, report, list_image_platforms(group))
-        if set(installed.images).isdisjoint(list_short_digests(image.name)):
+            refresh_first_variant(reference, report, list_image_platforms(group))
+        if set(installed.images).isdisjoint(list_short_digests(reference)):
             changes.append(f"a newer image of {image.name}")
     return changes

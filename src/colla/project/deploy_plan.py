@@ -578,6 +578,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The paths of the settings that were detected or estimated, because the user specified none."""
     guarded: bool = False
     """See `DeployRequest.guarded`."""
+    database_risks: tuple[GrantRequest, ...] = ()
+    """The changes to an app's databases that the user must accept."""
     generated_secrets: tuple[str, ...] = ()
     """See `DeployRequest.generated_secrets`."""
     private_in_volume: tuple[str, ...] = ()

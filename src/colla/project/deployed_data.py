@@ -41,7 +41,7 @@ def keep_deployed_data(
     if deployed is None or deployed.volume is None:
         return plan, staged
     plan, notes = follow_renames(plan, deployed)
-    requests = list(_request_hidden_mounts(plan, deployed, deployed.volume, image_volumes))
+    requests = [*plan.database_risks, *_request_hidden_mounts(plan, deployed, deployed.volume, image_volumes)]
     volume = plan.specification.volume or deployed.volume
     requests += [
         GrantRequest(
@@ -71,11 +71,11 @@ def keep_deployed_data(
 
 
 def warn_about_hidden_data(plan: DeployPlan, deployed: Specification) -> list[str]:
-    """Return a sentence for each mount about which the deploy of a pod would ask."""
+    """Return a sentence for each mount or database about which the deploy of a pod would ask."""
     if deployed.volume is None:
         return []
     plan, _ = follow_renames(plan, deployed)
-    requests = _request_hidden_mounts(plan, deployed, deployed.volume, ())
+    requests = [*plan.database_risks, *_request_hidden_mounts(plan, deployed, deployed.volume, ())]
     return [f"In the new version, {text}." for _, text in requests]
 
 

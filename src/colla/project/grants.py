@@ -14,6 +14,7 @@ grant's name is what `colla deploy --grant` takes:
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
 | `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
 | `hide:PATH` | a version that no longer sees its data there (see `HiddenDataError`) |
+| `database:CONTAINER` | an app's database as its template has it, whatever its data needs |
 | `narrow` | moving its volume to the nodes of its audience |
 | `one-copy` | an audience that leaves its volume one copy and no backup |
 | `old-nodes` | settings for which so many nodes are too old that the service has no node or no spare |
@@ -39,6 +40,7 @@ from colla.model.service_settings import has_chosen_nodes
 
 BUILD: Final = "build"
 HIDE_PREFIX: Final = "hide:"
+DATABASE_PREFIX: Final = "database:"
 CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes", "discards_data", "narrows_nodes", "one_copy")
 """The codes of the errors that the user can overrule, by granting the names of their `details`."""
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
@@ -93,7 +95,7 @@ class HiddenDataError(CollaError):
 
 def is_confirmation(name: str) -> bool:
     """Return whether a grant only accepts a risk, and so gives a catalog's app no privilege."""
-    return name.startswith(HIDE_PREFIX) or name in (
+    return name.startswith((HIDE_PREFIX, DATABASE_PREFIX)) or name in (
         OLD_NODES_GRANT,
         DISCARD_GRANT,
         NARROW_GRANT,

@@ -6,7 +6,7 @@ repository that the project names, until the owner upgrades or changes the name.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from colla.model.errors import CollaError
@@ -21,23 +21,31 @@ class ImagePuller:
     Args:
         deployed: The `Specification.image_digests` of the service's current version.
         upgrade: Whether to get the images to which those names point now.
+        held: The names that stay at their deployed releases even then.
 
     Attributes:
         digests: The `Specification.image_digests` of the images that have been pulled.
     """
 
     def __init__(
-        self, deployed: Mapping[str, str], report: engine.ProgressReporter, *, upgrade: bool
+        self,
+        deployed: Mapping[str, str],
+        report: engine.ProgressReporter,
+        *,
+        upgrade: bool,
+        held: Collection[str] = (),
     ) -> None:
         self._deployed = deployed
         self._report = report
         self._upgrade = upgrade
+        self._held = held
         self.digests: dict[str, str] = {}
 
     def resolve(self, name: str) -> str:
         """Return the reference by which this deploy gets the image that the project calls `name`."""
         digest = self._deployed.get(engine.qualify_image_name(name))
-        return f"{engine.find_repository(name)}@{digest}" if digest and not self._upgrade else name
+        stays = not self._upgrade or name in self._held
+        return f"{engine.find_repository(name)}@{digest}" if digest and stays else name
 
     def pull(
         self, name: str, directory: Path, platforms: Sequence[str], fixed_platform: str = ""
@@ -53,7 +61,7 @@ class ImagePuller:
         full_name = engine.qualify_image_name(name)
         reference = self.resolve(name)
         warnings = []
-        if self._upgrade and full_name in self._deployed:
+        if reference == name and full_name in self._deployed:
             warnings += self._refresh(name, platforms, fixed_platform)
         try:
             if fixed_platform:

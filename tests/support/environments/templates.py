@@ -43,9 +43,11 @@ from support.waiting import eventually
 
 CATALOG = Path(
     os.environ.get("COLLA_TEMPLATES")
-    or Path(__file__).parents[4] / "shared/data/coolify-service-templates.json"
+    or Path(__file__).parents[4] / "shared/data/coolify-service-templates-latest.json"
 )
-MISSING = "there is no app catalog: set COLLA_TEMPLATES to the path of Coolify's service-templates.json"
+MISSING = (
+    "there is no app catalog: set COLLA_TEMPLATES to the path of Coolify's service-templates-latest.json"
+)
 STUB = rb"""#!/.stub/busybox sh
 B=/.stub/busybox
 if [ -e /dev/shm/name ]; then

@@ -21,7 +21,7 @@ needs_catalog = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templa
 STAND_INS = {
     "paperless": """services:
   redis:
-    image: 'redis:8'
+    image: 'valkey/valkey:9-alpine'
     volumes: ['queue:/data']
   paperless:
     image: paperlessngx/paperless-ngx
@@ -32,7 +32,7 @@ STAND_INS = {
 """,
     "immich": """services:
   redis:
-    image: 'redis:8'
+    image: 'valkey/valkey:9-alpine'
   database:
     image: postgres
     environment:
@@ -42,7 +42,7 @@ STAND_INS = {
   mealie:
     image: ghcr.io/mealie-recipes/mealie
     environment:
-      - SERVICE_FQDN_MEALIE_9000
+      - SERVICE_URL_MEALIE_9000
       - 'ALLOW_SIGNUP=${ALLOW_SIGNUP:-true}'
 """,
     "bookstack": """services:
@@ -91,7 +91,7 @@ def test_every_correction_matches_the_catalog_once(name: str) -> None:
 def test_a_queue_is_written_to_the_volume_at_once(catalog: Path, name: str) -> None:
     project = read_app(catalog, name)
     redis = find_container(project, "redis")
-    assert " ".join(redis.command) == "redis-server --appendonly yes --appendfsync always"
+    assert " ".join(redis.command) == "--appendonly yes --appendfsync always"
     assert [(mount.kind, mount.target) for mount in redis.mounts] == [("volume", "/data")]
     assert not [text for text in project.plan.warnings if "redis" in text]
 

@@ -211,7 +211,8 @@ class AppInstaller:
             case "POST", ["apps", name]:
                 body = msgspec.json.decode(raw_body, type=DashboardDeployRequest)
                 options = deploy_options_from(body)
-                return await self._install_app(await self._fetch_app(name), options, replacing=body.replace)
+                app = await self._fetch_app(name, is_update=body.replace)
+                return await self._install_app(app, options, replacing=body.replace)
             case "POST", ["upgrades", name, "check"]:
                 return await self._check_upgrade(name)
             case "POST", ["upgrades", name]:
@@ -237,9 +238,9 @@ class AppInstaller:
     async def _find_app(self, name: str) -> CatalogApp:
         return find_app(await asyncio.to_thread(self._app_catalog.list_apps), name)
 
-    async def _fetch_app(self, name: str) -> CatalogApp:
+    async def _fetch_app(self, name: str, *, is_update: bool) -> CatalogApp:
         app = await self._find_app(name)
-        if app.starter or app.source:
+        if not app.needs_fetch(is_update=is_update):
             return app
         async with self._adding_catalog:
             return await asyncio.to_thread(self._app_catalog.fetch_known_app, app.name)
@@ -367,7 +368,9 @@ class AppInstaller:
         existing = self._find_own_service(name, replacing)
         if existing is None:
             return compose_context
-        return recall_compose_inputs(compose_context, existing, self._read_secrets(existing))
+        inputs = recall_compose_inputs(compose_context, existing, self._read_secrets(existing))
+        revealed = node.core.services.keyring.reveal_variables(existing.id, existing.specification)
+        return replace(inputs, previous=revealed)
 
     def _describe_result(
         self, written: ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]

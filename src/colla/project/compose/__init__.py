@@ -10,6 +10,7 @@ The input follows compose-spec.io, with Coolify's extensions.
 - `bind_directories.py`: whether a mounted directory is code or data, and whether it has changed.
 - `nested_keys.py`: the nested keys that have no effect.
 - `containers.py`: one Compose service as one container.
+- `kept_data.py`: what an installed app keeps when its template changes.
 - `project.py`: the resulting specification, and the directory that is stored for it.
 
 Nothing is silently ignored. A key that colla handles differently produces a note, and all unsupported keys

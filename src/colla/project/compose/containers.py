@@ -105,6 +105,7 @@ class ImageSource(msgspec.Struct, frozen=True):
         target: The build stage to produce, or "" for the last.
         repository: For a remote build context, the Git repository. `context` is a path within it.
         dockerfile: The Dockerfile's path, or its text if it is inline.
+        is_held: Whether an upgrade keeps its deployed release.
     """
 
     name: str
@@ -114,6 +115,7 @@ class ImageSource(msgspec.Struct, frozen=True):
     args: tuple[tuple[str, str], ...] = ()
     target: str = ""
     repository: GitAddress | None = None
+    is_held: bool = False
 
 
 def read_environment(

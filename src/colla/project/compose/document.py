@@ -30,6 +30,7 @@ from colla.project.compose.context import (
     as_texts,
     parse_bool,
 )
+from colla.project.compose.kept_data import keep_variables
 from colla.project.compose.variables import ComposeVariables
 from colla.project.grants import require_grants
 
@@ -121,6 +122,7 @@ class ComposeLoader:
 
     def _load_file(self, path: Path, directory: Path) -> YamlMapping:
         raw = self._parse(path)
+        raw["services"] = keep_variables(self._compose_context.inputs, raw["services"])
         names = [name for name in raw["services"] if name != RESET_KEYS_MARKER]
         self._variables.scan_services({name: as_mapping(raw["services"][name]) for name in names})
         extension = raw.get(EXTENSION_KEY)

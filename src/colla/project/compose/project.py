@@ -83,6 +83,7 @@ from colla.project.compose.context import (
 )
 from colla.project.compose.differences import note_differences
 from colla.project.compose.document import ComposeLoader, bad_compose_error
+from colla.project.compose.kept_data import DatabaseKeeper
 from colla.project.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.project.compose.nested_keys import note_ignored_keys
 from colla.project.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
@@ -145,6 +146,7 @@ class ComposeProject(msgspec.Struct, frozen=True):
         variables: The variables that the user can or must set.
         volumes: Descriptions of the persistent volumes.
         notes: Remarks on where colla behaves differently from Compose.
+        database_notes: The warnings about an app's databases that do not follow its template.
     """
 
     plan: DeployPlan
@@ -158,9 +160,16 @@ class ComposeProject(msgspec.Struct, frozen=True):
     volumes: tuple[str, ...]
     notes: tuple[str, ...]
     containers_by_rank: tuple[str, ...]
+    database_notes: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"Project({self.plan.specification.name})"
+
+    def create_puller(self, report: engine.ProgressReporter) -> ImagePuller:
+        """Return what gets this deploy's releases of the images."""
+        options = self.plan.options
+        held = [image.name for image in self.images.values() if image.is_held]
+        return ImagePuller(options.deployed_digests, report, upgrade=options.upgrade, held=held)
 
     def check_required_variables(self) -> None:
         """Check that every required variable has a value.
@@ -329,13 +338,16 @@ class _ProjectReader:
             ):
                 images[name] = read_image_source(self.compose_context, self.variables, service)
         built = {image.name: image for image in images.values() if image.context}
+        self.databases = DatabaseKeeper(self.compose_context, images)
         containers = []
         for name in self.services:
             image = images.get(name, ImageSource(""))
             image = image if image.context else built.get(image.name, image)
             container = ContainerTranslator(self.compose_context, self.variables, self.services, name).read()
+            container = replace(container, mounts=self.mounts.read_mounts(name))
+            container, image = self.databases.keep(container, image)
             directory = self.images.setdefault(image, f"images/{len(self.images)}")
-            containers.append(replace(container, image_dir=directory, mounts=self.mounts.read_mounts(name)))
+            containers.append(replace(container, image_dir=directory))
             self._validate(name, containers[-1])
             if warning := describe_redis_loss(containers[-1], image.name):
                 self.compose_context.warnings[warning] = None
@@ -433,7 +445,8 @@ class _ProjectReader:
             replicas or 1,
             requested.activate,
             replicas_specified=bool(replicas),
-            warnings=tuple(compose_context.warnings),
+            warnings=(*compose_context.warnings, *self.databases.notes),
+            database_risks=tuple(self.databases.risks),
             runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
             volume_settings=volume_settings,
             options=requested,
@@ -464,6 +477,7 @@ class _ProjectReader:
             volumes=tuple(self.mounts.volumes.values()),
             notes=compose_context.notes,
             containers_by_rank=self.containers_by_rank,
+            database_notes=tuple(self.databases.notes),
         )
 
     def _build_specification(self) -> Specification:
@@ -705,8 +719,7 @@ def stage_project(
     with open_staging_directory("colla-deploy-") as temporary:
         directory = temporary / "files"
         left_out = write_content(project, directory)
-        options = project.plan.options
-        puller = ImagePuller(options.deployed_digests, report, upgrade=options.upgrade)
+        puller = project.create_puller(report)
         warnings = _stage_images(project, directory, puller, report, list_image_platforms(group))
         warnings += [
             f"{path} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
