@@ -76,6 +76,7 @@ class AlertSubscriptionInfo(msgspec.Struct, frozen=True):
         kind: The kind of destination, such as `ntfy`.
         alerts: The firing alerts and then the resolved ones, each newest first.
         findings: Why its messages may not arrive.
+        restriction: Why no node of another member could deliver to its address, as a clause, or "".
     """
 
     name: str
@@ -87,6 +88,7 @@ class AlertSubscriptionInfo(msgspec.Struct, frozen=True):
     senders: tuple[AlertSenderInfo, ...]
     alerts: tuple[SentAlertInfo, ...] = ()
     findings: tuple[Finding, ...] = ()
+    restriction: str = ""
 
 
 class AlertTestRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from colla.api.alerts import AlertAddRequest, AlertSubscriptionInfo
+from colla.api.members import MemberSummary
 from colla.cli.context import CommandContext
 from colla.cli.output import format_time
+from colla.cli.successors import NONE
 from colla.files.text_files import read_stdin_lines
 from colla.model.errors import CollaError
 
@@ -38,7 +42,8 @@ async def add_subscription(
 
     The URL is a secret: only your own nodes can read it, and those that you allow with --via or --any-node.
     Other members' nodes use it under their egress rules. Your own nodes skip those rules, so they send even
-    with egress off, and can reach your LAN.
+    with egress off, and can reach your LAN. If you have one node and pass neither option, the command asks
+    who else may send.
 
     Examples:
         colla alert add ntfys://ntfy.sh/our-secret-topic --any-node
@@ -46,16 +51,41 @@ async def add_subscription(
         colla alert add --heartbeat https://hc-ping.com/UUID --any-node
     """
     text = next(read_stdin_lines(), "") if url == "-" else url
+    request = AlertAddRequest(text, name, tuple(via or ()), any_node, mine, heartbeat)
     async with context.open_client() as client:
         with context.out.show_progress("Checking the URL"):
-            added = await client.add_alert(
-                AlertAddRequest(text, name, tuple(via or ()), any_node, mine, heartbeat)
-            )
+            added = await client.add_alert(request)
+        # Nobody is given a URL that their node could not reach. A warning says so instead.
+        asks = context.out.can_ask and not (via or any_node or added.restriction)
+        if asks and (chosen := _ask_for_senders(context, await client.list_members())):
+            with context.out.show_progress("Checking the other senders"):
+                added = await client.add_alert(replace(request, via=chosen))
     ready = ", ".join(sender.node for sender in added.senders if sender.state == "ready") or "none yet"
     context.out.print_result(
         added, f"Subscribed {added.name}. Senders: {ready}. Try it with `colla alert test {added.name}`."
     )
     _print_warnings(context, added)
+
+
+def _ask_for_senders(context: CommandContext, members: Sequence[MemberSummary]) -> tuple[str, ...]:
+    """Return the IDs of the members whom the user lets send. Nothing is asked if the user has two nodes."""
+    me = next(member for member in members if member.me)
+    others = {member.name: member for member in members if member.nodes and member.role != "guest"}
+    if others.pop(me.name, None) is None or len(me.nodes) > 1 or not others:
+        return ()
+    proposed = " ".join(name for name, member in others.items() if member.role == "administrator")
+    context.out.note(
+        f"If {me.nodes[0]} fails, only another member's computer can tell you. Whoever may send can read the "
+        f"URL.{' Press Enter for the administrators.' if proposed else ''}"
+    )
+    question = f'Who else may send? Type names ({", ".join(others)}), or "{NONE}" for nobody'
+    while True:
+        reply = context.out.ask_text(question, proposed or NONE)
+        names = [] if reply == NONE else reply.replace(",", " ").split()
+        if all(name in others for name in names):
+            # Another member's node can have the same name, and would be meant by it.
+            return tuple(others[name].id for name in names)
+        context.out.note("Type only these names.")
 
 
 def _print_warnings(context: CommandContext, subscription: AlertSubscriptionInfo) -> None:

@@ -14,6 +14,7 @@ from colla.core.alerts.subscriptions import (
     AlertSubscription,
     SenderStatusBody,
 )
+from colla.core.contract.roles import Role
 from colla.core.node import Core
 from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
@@ -81,6 +82,7 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
         tuple(senders),
         tuple(alerts),
         _describe_failure(options.name, senders) or _describe_single_sender(core, subscription, senders),
+        _find_restriction(core, subscription),
     )
 
 
@@ -119,15 +121,16 @@ def _describe_single_sender(
         entries = filter(None, map(core.presence.entry, core.presence.present()))
         member = subscription.member.hex(), core.member_name(subscription.member)
         others = [
-            core.node_name(entry.node)
+            (core.membership.role_of(entry.node) is not Role.ADMINISTRATOR, core.node_name(entry.node))
             for entry in entries
             if entry.node not in subscription.allowed and entry.announcement.contribution.allows_egress
+            if core.membership.role_of(entry.node) is not Role.GUEST
             if entry.announcement.contribution.allows_member(*member)
             and not entry.announcement.contribution.paused
         ]
         arguments = "--heartbeat URL" if options.is_heartbeat else "URL"
-        fixes.append(Fix("add_alert_sender", node=min(others, default="NODE"), value=arguments))
-        hint = "" if others else "The owner of another node must allow egress."
+        fixes.append(Fix("add_alert_sender", node=min(others)[1] if others else "NODE", value=arguments))
+        hint = "" if others else "No other online node could deliver to it until its owner allows egress."
     if not has_heartbeat:
         fixes.append(Fix("add_heartbeat"))
     if not ready:

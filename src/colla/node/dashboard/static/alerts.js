@@ -2,14 +2,14 @@
 
 import { encode, request } from './api.js'
 import {
-  ActionButton, Card, Field, Form, Item, Loaded, SnapshotsLink, serviceHref, usePoll,
+  ActionButton, Card, Field, Form, Item, listOrEmpty, Loaded, SnapshotsLink, serviceHref, usePoll,
 } from './components.js'
 import { isNotice } from './finding-kinds.js'
 import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { FindingNotice } from './warnings.js'
 
-const OWN_NODES = '', ANY_NODE = '*'
+const OWN_NODES = '', ANY_NODE = '*', ADMINISTRATORS = '+'
 
 const labels = {
   addTitle: 'Add a subscription',
@@ -31,6 +31,7 @@ const labels = {
     + 'other.',
   ownNodes: 'Only my nodes',
   anyNode: 'The nodes of all members',
+  administrators: names => `My nodes and those of the administrators (${names.join(', ')})`,
   alsoNode: name => `My nodes and ${name}`,
   add: 'Subscribe',
   added: ({ name }) => `Subscribed ${name}. Send a test to check that messages arrive.`,
@@ -100,8 +101,16 @@ function Subscription({ subscription, status, refresh }) {
 
 function SubscriptionForm({ status, refresh }) {
   const others = status.nodes.filter(node => node.member !== status.node.member_name)
+  const [members] = usePoll('members')
+  const administrators = listOrEmpty(members)
+    .filter(member => member.role === 'administrator' && !member.me && member.nodes.length > 0)
+  const hasOneNode = status.nodes.length - others.length === 1
+  const proposed = hasOneNode && administrators.length > 0 ? ADMINISTRATORS : OWN_NODES
+  const via = { [OWN_NODES]: [], [ANY_NODE]: [], [ADMINISTRATORS]: administrators.map(({ id }) => id) }
   const senders = [
     [OWN_NODES, labels.ownNodes],
+    ...administrators.length
+      ? [[ADMINISTRATORS, labels.administrators(administrators.map(({ name }) => name))]] : [],
     [ANY_NODE, labels.anyNode],
     ...others.map(({ name }) => [name, labels.alsoNode(name)]),
   ]
@@ -110,14 +119,15 @@ function SubscriptionForm({ status, refresh }) {
     heartbeat: fields.purpose === 'heartbeat',
     mine: fields.purpose === 'mine',
     any_node: fields.senders === ANY_NODE,
-    via: [OWN_NODES, ANY_NODE].includes(fields.senders) ? [] : [fields.senders],
+    via: Object.hasOwn(via, fields.senders) ? via[fields.senders] : [fields.senders],
   })
   return html`<${Card} title=${labels.addTitle} id="new-subscription">
     <p class="muted">${labels.about}</p>
     <${Form} submit=${labels.add} action=${add} done=${labels.added} refresh=${refresh}>
       <${Field} label=${labels.url} hint=${labels.urlHint} name="url" required spellcheck=${false} />
       <${Field} label=${labels.purpose} name="purpose" options=${labels.purposes} />
-      <${Field} label=${labels.senders} hint=${labels.sendersHint} name="senders" options=${senders} />
+      <${Field} label=${labels.senders} hint=${labels.sendersHint} name="senders" options=${senders}
+        initial=${proposed} />
     <//>
   <//>`
 }
