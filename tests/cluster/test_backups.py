@@ -167,10 +167,7 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     laptop = await cluster.join("laptop", attic, NO_CONTRIBUTION, "anna")
     await eventually(lambda: sees_nodes(laptop, 2))
     await cluster.deploy(laptop)
-    assert (
-        "Only the owner"
-        in (await attic.run_colla(*f"backup enable wiki --to {base}/stolen".split(), code=1)).output
-    )
+    assert "You have not enabled" in (await attic.run_colla("backup", "run", "wiki", code=1)).output
     key = (
         (
             await laptop.run_colla(*f"backup enable wiki --to {address}".split(), env=CREDENTIALS, merge=True)

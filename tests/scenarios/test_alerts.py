@@ -979,9 +979,12 @@ def test_slow_start_after_a_failover_is_reported() -> None:
 OVERDUE = Alert("backups_missed", "web")
 
 
-def schedule_backup(host: SimHost, service: ServiceId, due_in_s: float | None, plan_ms: int = 1) -> None:
+def schedule_backup(
+    host: SimHost, service: ServiceId, due_in_s: float | None, plan_ms: int = 1, *, is_first: bool = False
+) -> None:
     due_s = 0 if due_in_s is None else int(host.clock.now().wall_s + due_in_s)
-    host.post(BackupScheduled(service, plan_ms, due_s, 0 if due_in_s is None else 3600, 60))
+    last_s = 0 if is_first or due_in_s is None else due_s - 3600
+    host.post(BackupScheduled(service, plan_ms, due_s, 0 if due_in_s is None else 3600, 60, last_s))
 
 
 def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
@@ -998,11 +1001,48 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     group.crash(group[2])
     expect_silence(group, 150.0)
     expect(group, OVERDUE)
-    assert "Offline nodes of its owner: n2." in group[0].alerts.delivered[0].effect.text
+    assert "Offline nodes: n2." in group[0].alerts.delivered[0].effect.text
     group.restart(group[2])
     expect_silence(group, 60.0)
     schedule_backup(group[2], web, 3600.0)
     expect(group, Alert("backups_missed", "web", "ok"))
+
+
+def test_administrator_is_told_of_an_overdue_backup_until_his_own_has_been_made() -> None:
+    group = start_group(3)
+    administrator, member, owner = group.hosts
+    web = group.deploy("web", 1, at=owner, active=False)
+    subscribe(group, administrator, is_own_only=True)
+    schedule_backup(owner, web, 20.0)
+    group.run(3.0)
+    group.crash(owner)
+    group.run(60.0)
+    expect(group, OVERDUE)
+    (text,) = [delivery.effect.text for host in group.hosts for delivery in host.alerts.delivered]
+    assert "`colla backup enable web --to REPOSITORY`" in text
+    schedule_backup(member, web, 3600.0)  # This member may not back it up.
+    schedule_backup(administrator, web, 600.0, is_first=True)
+    expect_silence(group, 150.0)
+    schedule_backup(administrator, web, 3600.0)
+    expect(group, Alert("backups_missed", "web", "ok"))
+    member.post(BackupOutcomeReported(web, "It failed."))
+    expect_silence(group, 60.0)
+    administrator.post(BackupOutcomeReported(web, "It failed."))
+    expect(group, Alert("backup_problem", "web"))
+    administrator.post(BackupOutcomeReported(web))
+    expect(group, Alert("backup_problem", "web", "ok"))
+
+
+def test_failed_backup_does_not_hide_that_its_owners_node_is_gone() -> None:
+    group = start_group(3)
+    web = group.deploy("web", 1, at=group[2], active=False)
+    subscribe(group, group[0])
+    schedule_backup(group[2], web, 100.0)
+    group[2].post(BackupOutcomeReported(web, "It failed."))
+    expect(group, Alert("backup_problem", "web"))
+    expect_silence(group, 250.0)
+    group.crash(group[2])
+    expect(group, OVERDUE)
 
 
 @pytest.mark.parametrize("due_in_s", [3600.0, None], ids=["enabled", "disabled"])

@@ -152,6 +152,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_private_output.py",
     ),
     "succession": ("tests/cluster/test_succession.py",),
+    "lost-founder": ("tests/cluster/test_lost_founder.py",),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py", "tests/cluster/test_node_image.py"),
     "demo": ("tests/cluster/test_demo.py",),

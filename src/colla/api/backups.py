@@ -68,6 +68,10 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
         findings: What needs the owner's attention, such as two missed runs.
         last_verified_s: When a check last found all parts of the latest backup in the repository.
         is_lost: Whether the node that stored the repository has left the group. All times are then 0.
+        member: The other member who makes these backups, or who owns a service that has none. Only the
+            interval, the last backup, `error` and the following fields are known of such a schedule.
+        is_overdue: Whether that member's next backup is later than it may be.
+        is_last_unknown: Whether that member's nodes, like those of 0.2, do not say when they made the last.
     """
 
     service: str
@@ -82,6 +86,15 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     findings: tuple[Finding, ...] = ()
     last_verified_s: float = 0.0
     is_lost: bool = False
+    member: str = ""
+    is_overdue: bool = False
+    is_last_unknown: bool = False
+
+
+class BackupScheduleQuery(msgspec.Struct, frozen=True):
+    """A query for schedules. `others` adds other members' for the services that concern the caller."""
+
+    others: bool = False
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):

@@ -63,8 +63,8 @@ AllOption = Annotated[
 ]
 
 
-def _check_selection(name: str, for_all: bool) -> None:
-    if bool(name) == for_all:
+def _check_selection(has_name: bool, for_all: bool) -> None:
+    if has_name == for_all:
         raise CollaError("bad_usage", "It is not clear which services are meant.", "Name one, or pass --all.")
 
 
@@ -135,7 +135,9 @@ def _describe_schedule(subject: str, schedule: BackupScheduleInfo) -> str:
 async def enable_backups(
     context: CommandContext,
     address: Annotated[str, typer.Option("--to", metavar="REPOSITORY", help=REPOSITORY_HELP)],
-    name: OptionalServiceArgument = "",
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="SERVICE...", help="The names of the services.")
+    ] = None,
     for_all: AllOption = False,
     every: Annotated[
         str, typer.Option("--every", metavar="DURATION", help="The time between backups.")
@@ -143,10 +145,11 @@ async def enable_backups(
     key_file: KeyFileOption = "",
     yes: YesOption = False,
 ) -> None:
-    """Schedule encrypted backups of a service, or of all your services.
+    """Schedule encrypted backups of some services, or of all your own.
 
     Each backup holds the volume, the program, the settings, the secrets and the key-value store. Your own
-    nodes make them with restic.
+    nodes make them with restic. An administrator or a delegate can also name another member's service, and
+    gets a plan and a key that are separate from its owner's.
 
     With member:NAME, a node of that member stores them, and cannot read them. For S3, set
     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist. Your recovery
@@ -159,33 +162,37 @@ async def enable_backups(
         colla backup enable --all --to /mnt/disk/backups
         colla backup enable photos --to s3:https://s3.example.org/photos --every 12h
     """
-    _check_selection(name, for_all)
+    _check_selection(bool(names), for_all)
     interval_s = parse_option(_parse_interval, every, "--every")
     repository = _describe_repository(address, _read_key(key_file) if key_file else "")
+    enabled: list[BackupEnableResponse] = []
     async with context.open_client() as client:
         await offer_restic(context.out)
         request = BackupEnableRequest(repository, interval_s)
         try:
-            enabled = await _request_schedule(context, client, name, request)
-        except CollaError as error:
-            if error.code != "recovery_file_untrusted":
-                raise
-            context.out.warn(str(error))
-            context.confirm(TRUST_QUESTION, yes)
-            request = replace(request, trusts_recovery_file=True)
-            enabled = await _request_schedule(context, client, name, request)
-        if for_all:
-            await _note_services_of_others(context, client)
-    context.out.warn(*enabled.schedule.findings)
-    _warn_about_same_disk(context, repository.address)
+            for name in dict.fromkeys(names or [""]):
+                enabled.append(await _request_with_consent(context, client, name, request, yes))
+            if for_all:
+                await _note_services_of_others(context, client)
+        finally:
+            if enabled:  # Their key must be shown even if a later service is refused.
+                _report_schedules(context, repository.address, enabled)
+
+
+def _report_schedules(context: CommandContext, address: str, responses: list[BackupEnableResponse]) -> None:
+    """Print the new schedules, which share one repository and its key."""
+    enabled = responses[-1]
+    context.out.warn(*(finding for response in responses for finding in response.schedule.findings))
+    _warn_about_same_disk(context, address)
     if context.out.json:
-        context.out.print_json(enabled)
+        context.out.print_json(responses if len(responses) > 1 else enabled)
         return
-    if for_all:
+    names = format_list([response.schedule.service for response in responses])
+    if len(responses) > 1 or not names:
         first = " Any first backups start now, and `colla backup ls` shows them."
     else:
         first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
-    text = _describe_schedule(name or "Your services, also later ones,", enabled.schedule)
+    text = _describe_schedule(names or "Your services, also later ones,", enabled.schedule)
     if enabled.left_out:
         text += f" Your earlier choice still holds for {format_list(enabled.left_out)}."
     if enabled.has_recovery_file:
@@ -198,6 +205,20 @@ async def enable_backups(
         "backup key opens the backups after the loss of your nodes:"
     )
     context.out.print_verbatim(enabled.backup_key)
+
+
+async def _request_with_consent(
+    context: CommandContext, client: Client, name: str, request: BackupEnableRequest, yes: bool
+) -> BackupEnableResponse:
+    """Like `_request_schedule`, but ask if the repository or its key is only from a recovery file."""
+    try:
+        return await _request_schedule(context, client, name, request)
+    except CollaError as error:
+        if error.code != "recovery_file_untrusted":
+            raise
+        context.out.warn(str(error))
+    context.confirm(TRUST_QUESTION, yes)
+    return await _request_schedule(context, client, name, replace(request, trusts_recovery_file=True))
 
 
 async def _request_schedule(
@@ -230,7 +251,7 @@ async def disable_backups(
         colla backup disable wiki
         colla backup disable --all
     """
-    _check_selection(name, for_all)
+    _check_selection(bool(name), for_all)
     async with context.open_client() as client:
         if for_all:
             stopped = await client.disable_all_backups()
@@ -269,8 +290,19 @@ def _format_verification(backup: BackupInfo) -> str:
     return format_time(backup.verified_s) if backup.verified_s else "unknown"
 
 
-def _format_no_backup(schedule: BackupScheduleInfo) -> str:
-    return "-" if schedule.is_lost else "never"
+def _format_last_backup(schedule: BackupScheduleInfo) -> str:
+    if schedule.last_backup_s:
+        maker = f"by {schedule.member}" if schedule.member else f"on {schedule.last_node}"
+        return f"{format_time(schedule.last_backup_s)} {maker}"
+    if schedule.is_last_unknown:
+        return "unknown"
+    return "-" if schedule.is_lost or (schedule.member and not schedule.interval_s) else "never"
+
+
+def _format_check(schedule: BackupScheduleInfo, at_s: float) -> str:
+    if schedule.member:
+        return "-"
+    return format_time(at_s) if at_s else "never"
 
 
 def _format_state(schedule: BackupScheduleInfo) -> str:
@@ -278,9 +310,31 @@ def _format_state(schedule: BackupScheduleInfo) -> str:
         return "gone"
     if schedule.running_on:
         return f"running on {schedule.running_on}"
+    if schedule.is_overdue:
+        return "overdue"
     if schedule.error or schedule.findings:
         return "problem"
-    return "ok" if schedule.last_backup_s else "waiting"
+    if schedule.member and not schedule.interval_s:
+        return "no backups"
+    return "ok" if schedule.last_backup_s or schedule.is_last_unknown else "waiting"
+
+
+def _print_schedules(context: CommandContext, schedules: Sequence[BackupScheduleInfo]) -> None:
+    context.out.print_rows(
+        schedules,
+        ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "VERIFIED", "DATA READ", "STATUS"),
+        lambda schedule: (
+            schedule.service,
+            f"{schedule.member}'s" if schedule.member and schedule.interval_s else schedule.repository or "-",
+            format_duration(schedule.interval_s) if schedule.interval_s else "-",
+            _format_last_backup(schedule),
+            _format_check(schedule, schedule.last_verified_s),
+            _format_check(schedule, schedule.last_check_s),
+            _format_state(schedule),
+        ),
+    )
+    for schedule in schedules:
+        _warn_about_schedule(context, schedule)
 
 
 def _print_backups(context: CommandContext, found: Sequence[BackupInfo]) -> None:
@@ -323,6 +377,7 @@ async def list_backups(
 ) -> None:
     """List your backup schedules, or the backups of a service or in a repository.
 
+    The list also has the last backups that other members have made of the services that you may back up.
     VERIFIED is when a check last found all parts of a backup, and DATA READ is when a sample of the data was
     last read back. The newest backup is the one with the highest NUMBER, whatever its date.
 
@@ -334,41 +389,39 @@ async def list_backups(
     if name or address or key_file:
         source = await _select_source(context, name, address, key_file)
         async with context.open_client() as client:
-            for schedule in () if address else await client.list_backup_schedules():
+            schedules = () if address else await client.list_backup_schedules(others=True)
+            for schedule in schedules:
                 if schedule.service == name:
                     _warn_about_schedule(context, schedule)
-            backups = await client.list_backups(source)
+            try:
+                backups = await client.list_backups(source)
+            except CollaError as error:
+                if error.code == "no_backup":
+                    _note_backups_of_others(context, name, schedules)
+                raise
         _print_backups(context, backups)
         return
     async with context.open_client() as client:
-        schedules = await client.list_backup_schedules()
+        schedules = await client.list_backup_schedules(others=True)
+        has_own = not all(schedule.member for schedule in schedules)
         default = await client.get_default_backup_schedule()
-        is_recovering = not schedules and (await client.get_recovery()).progress is not None
+        is_recovering = not has_own and (await client.get_recovery()).progress is not None
     if default.is_lost:
         context.out.note(f"Your new services get no backups, because {default.repository} left the group.")
     elif default.interval_s:
         context.out.note(_describe_schedule("Your new services", default))
     elif is_recovering:
         context.out.note("This node has found no schedule yet. `colla dashboard` looks for your backups.")
-    elif not schedules:
+    elif not has_own:
         context.out.note("You have no backups. Enable them with `colla backup enable --all --to REPOSITORY`.")
-    context.out.print_rows(
-        schedules,
-        ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "VERIFIED", "DATA READ", "STATUS"),
-        lambda schedule: (
-            schedule.service,
-            schedule.repository or "-",
-            format_duration(schedule.interval_s) if schedule.interval_s else "-",
-            f"{format_time(schedule.last_backup_s)} on {schedule.last_node}"
-            if schedule.last_backup_s
-            else _format_no_backup(schedule),
-            format_time(schedule.last_verified_s) if schedule.last_verified_s else "never",
-            format_time(schedule.last_check_s) if schedule.last_check_s else "never",
-            _format_state(schedule),
-        ),
-    )
-    for schedule in schedules:
-        _warn_about_schedule(context, schedule)
+    _print_schedules(context, schedules)
+
+
+def _note_backups_of_others(context: CommandContext, name: str, found: Sequence[BackupScheduleInfo]) -> None:
+    for schedule in found:
+        if schedule.service == name and schedule.member and schedule.interval_s:
+            last = _format_last_backup(schedule)
+            context.out.note(f"Only {schedule.member} can open their backups of {name}. Last backup: {last}.")
 
 
 def _warn_about_schedule(context: CommandContext, schedule: BackupScheduleInfo) -> None:

@@ -1474,9 +1474,10 @@ class Client:
         """Return the schedule that the local member's new services get. Its interval is 0 for none."""
         return await self._call("GET", "default-backup-schedule", BackupScheduleInfo)
 
-    async def list_backup_schedules(self) -> tuple[BackupScheduleInfo, ...]:
-        """Return the backup schedules of the local member's services."""
-        return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...])
+    async def list_backup_schedules(self, *, others: bool = False) -> tuple[BackupScheduleInfo, ...]:
+        """Return the local member's backup schedules. `others` is as in `BackupScheduleQuery`."""
+        query = {"others": "true"} if others else None
+        return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...], query=query)
 
     async def run_backup(self, name: str) -> BackupRunResponse:
         """Back up the service `name` now, with every write that has been acknowledged so far.

@@ -384,6 +384,7 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> None:
             notification_log.KIND_LOG: notification_log.NotificationLogBody,
             problems.KIND_PROBLEM: problems.ProblemBody,
             problems.KIND_BACKUP_DEADLINE: problems.BackupDeadlineBody,
+            problems.KIND_OTHER_DEADLINE: problems.BackupDeadlineBody,
             set_aside.KIND_SET_ASIDE: set_aside.SetAsideBody,
             dismissals.KIND_DISMISSAL: dismissals.DismissalBody,
         },

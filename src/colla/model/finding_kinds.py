@@ -188,6 +188,7 @@ UNKNOWN: Final = FindingKind("", dismissal=None, grouping=None)
 
 # The dismissals that several kinds or modules share.
 
+ABSENCE_DISMISSAL: Final = Dismissal("absent-member", "subject", is_settled=True)
 LOST_SERVICE_DISMISSAL: Final = Dismissal("lost-service", "event", is_settled=True)
 NEW_NODE_DISMISSAL: Final = Dismissal("new-node", "event", is_settled=True)
 NEW_PORT_DISMISSAL: Final = Dismissal("new-port", "event", is_settled=True)
@@ -594,6 +595,7 @@ BACKUPS_REMOVED: Final = FindingKind("backups_removed", dismissal=None, grouping
 BACKUPS_STOPPED: Final = FindingKind(
     "backups_stopped", dismissal=NO_BACKUP_DISMISSAL, grouping="The backups of {} have stopped."
 )
+BACKUPS_UNATTENDED: Final = FindingKind("backups_unattended", dismissal=None, grouping=None)
 COPY_IS_PRIVATE: Final = FindingKind("copy_is_private", dismissal=None, grouping=None)
 DOMAIN_TAKEN: Final = FindingKind("domain_taken", dismissal=None, grouping=None)
 HOSTED_BACKUPS_DELETED: Final = FindingKind("hosted_backups_deleted", dismissal=None, grouping=None)
@@ -616,6 +618,7 @@ USED_BY_CHANGED: Final = FindingKind("used_by_changed", dismissal=None, grouping
 
 # Members, nodes and recovery.
 
+ADMINISTRATORS_GONE: Final = FindingKind("administrators_gone", dismissal=ABSENCE_DISMISSAL, grouping=None)
 ALERTS_FAILING: Final = FindingKind("alerts_failing", dismissal=None, grouping=None)
 CONCURRENT_CHANGES: Final = FindingKind(
     "concurrent_changes",
@@ -632,14 +635,19 @@ DEVICE_LOST_ACCESS: Final = FindingKind(
 ESCROW_ONLY_HERE: Final = FindingKind("escrow_only_here", dismissal=None, grouping=None)
 HANDOVER_FAILED: Final = FindingKind("handover_failed", dismissal=None, grouping=None)
 JOIN_FAILED: Final = FindingKind("join_failed", dismissal=None, grouping=None)
+MEMBER_GONE: Final = FindingKind("member_gone", dismissal=ABSENCE_DISMISSAL, grouping=None)
 NO_RECOVERY_FILE: Final = FindingKind(
     "no_recovery_file", dismissal=Dismissal("no-recovery-file", "service", is_settled=False), grouping=None
 )
 NO_SENDER: Final = FindingKind("no_sender", dismissal=None, grouping=None)
+NO_SUBSCRIBER: Final = FindingKind(
+    "no_subscriber", dismissal=Dismissal("no-alerts", "subject", is_settled=True), grouping=None
+)
 NODE_EXCLUDED: Final = FindingKind("node_excluded", dismissal=None, grouping=None)
 NODE_RECOVERED: Final = FindingKind("node_recovered", dismissal=NEW_NODE_DISMISSAL, grouping=None)
 NODE_UNCONFIRMED: Final = FindingKind("node_unconfirmed", dismissal=None, grouping=None)
 NODE_UNKNOWN: Final = FindingKind("node_unknown", dismissal=None, grouping=None)
+OFFERS_ENDED: Final = FindingKind("offers_ended", dismissal=None, grouping=None)
 OWN_NODE_ADDED: Final = FindingKind("own_node_added", dismissal=NEW_NODE_DISMISSAL, grouping=None)
 OWNER_LEFT: Final = FindingKind(
     "owner_left",

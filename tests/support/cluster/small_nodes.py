@@ -87,21 +87,21 @@ class SmallGroup:
 
     def __init__(self, base: Path, node_count: int = 3) -> None:
         self._base = base
-        self._clocks = MovableClocks(base / "clocks")
+        self.clocks = MovableClocks(base / "clocks")
         self.nodes = [RealNode(base, name) for name in ("attic", "shed", "barn")[:node_count]]
         self.owner = self.nodes[0]
         self.disks = contextlib.ExitStack()
 
-    async def start(self, disk_bytes: int) -> None:
+    async def start(self, disk_bytes: int, environments: tuple[str, ...]) -> None:
         """Found the group, and wait until all nodes see each other."""
-        contribution = replace(everything(("process",)), disk_bytes=CONTRIBUTED_BYTES)
+        contribution = replace(everything(environments), disk_bytes=CONTRIBUTED_BYTES)
         for node in self.nodes:
             if node is self.owner:
                 node.create_group("family", "hashing", contribution)
             else:
                 invite = await self.owner.ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(invite.join_token, contribution, f"owner-of-{node.name}")
-            self._clocks.attach(node)
+            self.clocks.attach(node)
             if disk_bytes:
                 self.disks.enter_context(private_disk(node, disk_bytes))
             await node.up()
@@ -151,7 +151,7 @@ class SmallGroup:
         volume = await self.owner.ask(lambda client: client.get_volume(changed_app))
         written_s = next(replica.written_at_s for replica in volume.replicas if replica.newest)
         assert written_s
-        skipped_s = self._clocks.advance(seconds)
+        skipped_s = self.clocks.advance(seconds)
 
         async def has_new_snapshot() -> bool:
             listing = await self.owner.ask(lambda client: client.list_snapshots(changed_app))
@@ -176,12 +176,12 @@ class SmallGroup:
 
 @contextlib.asynccontextmanager
 async def start_small_group(
-    base: Path, disk_bytes: int = 0, node_count: int = 3
+    base: Path, disk_bytes: int = 0, node_count: int = 3, environments: tuple[str, ...] = ("process",)
 ) -> AsyncIterator[SmallGroup]:
     """Start the nodes, and cut their power at the end. With `disk_bytes`, each has a disk of that size."""
     group = SmallGroup(base, node_count)
     try:
-        await group.start(disk_bytes)
+        await group.start(disk_bytes, environments)
         yield group
     finally:
         for node in group.nodes:

@@ -22,7 +22,9 @@ from colla.node.backups.backup_tree import BackupManifest
 SAVED = SignedSpecification("diary", "process", owner=b"anna", version=1, object=b"", object_bytes=0)
 
 
-def restore(saved: SignedSpecification, **current: Any) -> tuple[SignedSpecification, list[str]]:
+def restore(
+    saved: SignedSpecification, *, is_for_others: bool = False, **current: Any
+) -> tuple[SignedSpecification, list[str]]:
     original = Service(b"id", replace(saved, **current), True, 1)
     call = Mock()
     call.core.catalog.services.return_value = [original]
@@ -30,6 +32,7 @@ def restore(saved: SignedSpecification, **current: Any) -> tuple[SignedSpecifica
     call.core.membership.members.return_value = [Mock(id=b"anna")]
     call.core.membership.nodes.return_value = []
     call.core.context.require_member.return_value = b"anna"
+    call.node.backups.store.plans = {original.id: Mock(is_for_others=is_for_others)}
     manifest = BackupManifest(original.id.hex(), saved, SettingOrigins(), {}, ())
     specification, findings = adapt_specification(call, manifest, "copy", 0)
     return specification, [finding.code for finding in findings]
@@ -40,6 +43,12 @@ def test_a_copy_does_not_get_an_audience_that_the_owner_has_since_changed() -> N
     assert (copy.audience, codes) == (("mine",), ["audience_changed"])
     assert restore(SAVED) == (replace(SAVED, name="copy"), [])
     assert restore(SAVED, audience=("mine",), owner=b"thief")[0].audience == ()
+
+
+def test_a_copy_of_another_members_app_keeps_what_that_member_has_since_restricted() -> None:
+    narrowed = {"audience": ("mine",), "runs_on": AllowedNodes((b"ben".hex(),)), "owner": b"ben"}
+    copy, _ = restore(SAVED, is_for_others=True, **narrowed)
+    assert (copy.audience, copy.runs_on) == (("mine",), AllowedNodes((b"anna".hex(),)))
 
 
 def test_a_private_copy_stays_on_its_audiences_nodes_although_the_original_had_any() -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from colla.core.alerts.backups import BackupCoverage, assess_backups
 from colla.core.alerts.handovers import list_handover_warnings
 from colla.core.alerts.problems import ProblemBody, ProblemRegistry
 from colla.core.alerts.set_aside import SetAsideRegistry
@@ -26,6 +27,8 @@ from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.members.access_tokens import AccessTokens
 from colla.core.members.python_changes import list_unprepared_services
 from colla.core.members.releases import ReleaseRegistry
+from colla.core.presence.absence import list_administrators
+from colla.core.services.backup_access import list_backup_nodes
 from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
@@ -42,7 +45,7 @@ from colla.model.findings import (
     choose_status,
     file_under,
 )
-from colla.model.ids import NodeId, ServiceId
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus, damaged_files_warning, unsent_writes_warning
 
@@ -66,7 +69,8 @@ def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
     return 1 - (certificate.expires_s - now_s) / max(lifetime_s, 1)
 
 
-def _format_period(seconds: float) -> str:
+def format_period(seconds: float) -> str:
+    """Return a period as a number of minutes, hours or days, which is at least 2."""
     unit, size = next(
         (
             period_unit
@@ -169,7 +173,7 @@ class ConditionEvaluator:
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
         findings = [finding for service in active for finding in self._evaluate_service(service, now)]
         findings += self._evaluate_offline_nodes(active, now)
-        problems = self._problems.list_open()
+        problems = [problem for problem in self._problems.list_open() if self._is_current(problem, now)]
         findings += self._evaluate_backups(problems, now)
         findings += (self._evaluate_renewal(domain, now) for domain in self._domains.list_all())
         if now.boot_s - self._reconnected_s < config.settle_s:
@@ -350,40 +354,67 @@ class ConditionEvaluator:
         """Return whether a transfer has ended the service's backups, and its new owner has not reacted."""
         return self._problems.find_stopped_backups(service, now) is not None
 
+    def _is_current(self, problem: ProblemBody, now: Instant) -> bool:
+        """Return False for the failed backup of a member who no longer backs up another's service."""
+        if problem.kind is not kinds.BACKUP_PROBLEM or not problem.name:
+            return True
+        service = self._context.catalog.service(ServiceId(problem.subject))
+        schedules = self._problems.list_backup_schedules(service, now) if service else {}
+        return any(member.hex() == problem.name for member in schedules)
+
     def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertFinding]:
         """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
+        context = self._context
         failed = {problem.subject for problem in problems if problem.kind is kinds.BACKUP_PROBLEM}
-        for service in self._context.catalog.services():
-            stopped = self._problems.find_stopped_backups(service, now)
-            deadline = stopped or self._problems.find_backup_deadline(service, now)
-            if deadline is None or not deadline.interval_s or service.trashed_ms:
+        for service in context.catalog.services():
+            coverage = assess_backups(context, self._problems, service, now)
+            if not (coverage.schedules or coverage.stopped) or service.trashed_ms:
                 continue
-            if self._context.membership.member(service.owner) is None:
-                continue  # Nobody can make that backup. The warnings about a handover say what to do.
-            late_s = now.wall_s - deadline.due_s
+            if not any(map(context.membership.member, (service.owner, *coverage.schedules))):
+                continue  # The warnings about a handover say what to do.
             subject = self._make_subject(service)
-            name = subject.name
-            text = ""
-            is_overdue: bool | None = late_s >= deadline.grace_s
-            if is_overdue and stopped:
-                text = (
-                    "Its backups stopped when it was transferred. Its new owner must run `colla backup "
-                    f"enable {name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
-                )
-            elif is_overdue:
-                nodes = self._context.membership.nodes()
-                offline = self._name_offline_nodes(node.id for node in nodes if node.member == service.owner)
-                text = (
-                    f"It was due {_format_period(late_s)} ago, and only its owner's nodes can make it. "
-                    + (f"Offline nodes of its owner: {offline}. " if offline else "")
-                    + "The service's owner can see more with `colla backup ls`."
-                )
-                is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
-            status = choose_status(is_overdue)
+            subject = replace(subject, members=(*subject.members, *coverage.schedules))
             finding = AlertFinding(
-                status, kinds.BACKUPS_MISSED.code, text, subject=subject, hold_s=self._config.hold_s
+                "ok", kinds.BACKUPS_MISSED.code, "", subject=subject, hold_s=self._config.hold_s
             )
-            yield replace(finding, dismissal=kinds.NO_BACKUP_DISMISSAL.name) if stopped else finding
+            if coverage.stopped and not coverage.schedules:
+                finding = replace(finding, dismissal=kinds.NO_BACKUP_DISMISSAL.name)
+            if coverage.late_s is None:
+                yield finding
+            elif service.id in failed and not coverage.is_unattended:
+                yield replace(finding, status="waiting")  # The failure has an alert of its own.
+            else:
+                yield self._describe_overdue(finding, service, coverage, now)
+
+    def _describe_overdue(
+        self, finding: AlertFinding, service: Service, coverage: BackupCoverage, now: Instant
+    ) -> AlertFinding:
+        context = self._context
+        name = finding.subject.name
+        if not coverage.schedules:
+            text = (
+                "Its backups stopped when it was transferred. Its new owner must run `colla backup "
+                f"enable {name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
+            )
+            return replace(finding, status="warning", text=text)
+        makers = " and ".join(sorted(map(context.membership.member_name, coverage.schedules)))
+        nodes = [node.id for node in context.membership.nodes() if node.member in coverage.schedules]
+        text = f"It was due {format_period(coverage.late_s or 0.0)} ago, and the nodes of {makers} make it."
+        if offline := self._name_offline_nodes(nodes):
+            text += f" Offline nodes: {offline}."
+        if not coverage.is_unattended:
+            return replace(finding, status="warning", text=text, hint="`colla backup ls` shows them more.")
+        administrators = list_administrators(context)
+        others = [
+            context.membership.member_name(member)
+            for member in dict.fromkeys((*service.delegates, *administrators))
+            if member not in coverage.schedules and list_backup_nodes(context, service, member, now)
+        ]
+        hint = "No node of a delegate or of another administrator may store it."
+        if others:
+            hint = f"{' or '.join(others)} can back it up with `colla backup enable {name} --to REPOSITORY`."
+        subject = replace(finding.subject, members=(*finding.subject.members, *administrators))
+        return replace(finding, status="warning", text=text, hint=hint, subject=subject)
 
     def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertFinding:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""
@@ -415,7 +446,7 @@ class ConditionEvaluator:
             is_failing = None if is_attended and age < OVERDUE_SHARE else True
             left_s = expires_s - now.wall_s
             offline = self._name_offline_nodes(gateways)
-            state = f"expires in {_format_period(left_s)}" if left_s > 0 else "has expired"
+            state = f"expires in {format_period(left_s)}" if left_s > 0 else "has expired"
             text = (
                 f"The certificate for {host} {state}. "
                 + (f"Offline gateways: {offline}. " if offline else "")
@@ -473,6 +504,8 @@ class ConditionEvaluator:
             subject = Subject(name=name, members=(node.member,))
         elif service and not service.trashed_ms:
             subject = self._make_subject(service)
+            if kind is kinds.BACKUP_PROBLEM and problem.name:
+                subject = replace(subject, members=(*subject.members, MemberId(bytes.fromhex(problem.name))))
             if kind is kinds.JOB_FAILED:
                 if not (service.active and problem.name in service.specification.jobs):
                     return None

@@ -9,13 +9,13 @@ due, as a dead man's switch that any sender can watch.
 
 Invariants:
 - Only a change between failure and success is written.
-- A problem of a node counts only from that node, a backup or a snapshot only from the service's owner, and a
-  job only from a node that may run the service.
+- A problem of a node counts only from that node, a snapshot only from the service's owner, a backup only
+  from a member who may make it, and a job only from a node that may run the service.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -39,18 +39,22 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
+from colla.core.services.backup_access import list_backup_nodes
 from colla.model import finding_kinds as kinds
 from colla.model.compatibility import encode_canonical
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import AlertCode, AlertKind
 from colla.model.findings import AlertFinding
-from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
+from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 from colla.model.service import Service
 from colla.model.volume import Count
 
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
+KIND_OTHER_DEADLINE = "other-deadline"
+"""The deadline of a member who does not own the service. As a `deadline`, it would be a former owner's."""
+DEADLINE_KINDS = (KIND_BACKUP_DEADLINE, KIND_OTHER_DEADLINE)
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
 ADVICE_CHARS_MAX = 1600
@@ -70,7 +74,8 @@ def make_alert_key(code: str, subject: bytes, name: str = "") -> bytes:
 class ProblemBody(msgspec.Struct, frozen=True):
     """The body of a `problem` record. `text` describes the problem to all members, or is "" once it is over.
 
-    This stores a finding. `subject` is a service or node, and `name` a job, host name or version.
+    This stores a finding. `subject` is a service or node, and `name` a job, host name or version. For
+    a backup, it is the hexadecimal ID of the member who makes it, unless that is the owner.
     `is_missed` is as in `JobOutcomeReported`.
     """
 
@@ -94,16 +99,29 @@ class ProblemBody(msgspec.Struct, frozen=True):
 
 
 class BackupDeadlineBody(msgspec.Struct, frozen=True):
-    """The body of a `deadline` record, whose subject is a service. `BackupScheduled` describes the fields."""
+    """The body of a `deadline` record, whose subject is a service. `BackupScheduled` describes the fields.
+
+    `last_s` is None if colla 0.2 wrote it.
+    """
 
     plan_ms: Count
     due_s: Count
     interval_s: Count
     grace_s: Count
+    last_s: Count | None = None
 
-    def rank(self, now: Instant) -> tuple[bool, int, int]:
+    def is_overdue(self, now: Instant) -> bool:
+        """Return whether the backup is later than it may be."""
+        return now.wall_s - self.due_s >= self.grace_s
+
+    def rank(self, now: Instant) -> tuple[bool, int, int, bool]:
         """Return a key by which the latest plan and run win, whichever node wrote its view last."""
-        return self.due_s <= now.wall_s + self.interval_s + CLOCK_SKEW_S, self.plan_ms, self.due_s
+        is_plausible = self.due_s <= now.wall_s + self.interval_s + CLOCK_SKEW_S
+        return is_plausible, self.plan_ms, self.due_s, self.last_s is not None
+
+
+def _find_latest(deadlines: Iterable[BackupDeadlineBody], now: Instant) -> BackupDeadlineBody | None:
+    return max(deadlines, key=lambda deadline: deadline.rank(now), default=None)
 
 
 class ProblemWriteDue(Timer, frozen=True):
@@ -136,7 +154,20 @@ class ProblemRegistry:
 
     def find_backup_deadline(self, service: Service, now: Instant) -> BackupDeadlineBody | None:
         """Return the latest schedule that the nodes of the service's owner have published, if any."""
-        return self._read_deadline(service, now, by_owner=True)
+        # The owner may have set the plan before the service became theirs.
+        found = [self._read_deadlines(kind, service, now).get(service.owner) for kind in DEADLINE_KINDS]
+        return _find_latest(filter(None, found), now)
+
+    def list_backup_schedules(self, service: Service, now: Instant) -> dict[MemberId, BackupDeadlineBody]:
+        """Return the enabled schedule of each member who may back up the service, with the owner's first."""
+        schedules = {service.owner: own} if (own := self.find_backup_deadline(service, now)) else {}
+        as_owner = self._read_deadlines(KIND_BACKUP_DEADLINE, service, now)
+        for member, deadline in self._read_deadlines(KIND_OTHER_DEADLINE, service, now).items():
+            if member in as_owner and as_owner[member].plan_ms > deadline.plan_ms:
+                continue  # The member has owned the service since, and has replaced that plan.
+            if member != service.owner and list_backup_nodes(self._context, service, member, now):
+                schedules[member] = deadline
+        return {member: deadline for member, deadline in schedules.items() if deadline.interval_s}
 
     def find_stopped_backups(self, service: Service, now: Instant) -> BackupDeadlineBody | None:
         """Return the schedule that a transfer has ended, until the new owner enables or disables backups.
@@ -145,21 +176,21 @@ class ProblemRegistry:
         """
         if not service.adopted_by or self.find_backup_deadline(service, now):
             return None
-        found = self._read_deadline(service, now, by_owner=False)
+        found = _find_latest(self._read_deadlines(KIND_BACKUP_DEADLINE, service, now).values(), now)
         return found if found and found.interval_s else None
 
-    def _read_deadline(self, service: Service, now: Instant, *, by_owner: bool) -> BackupDeadlineBody | None:
+    def _read_deadlines(
+        self, kind: str, service: Service, now: Instant
+    ) -> dict[MemberId, BackupDeadlineBody]:
+        """Return the latest record of one kind that each member has written."""
         context = self._context
-        key = RecordKey(KIND_BACKUP_DEADLINE, service.id)
-        records = [
-            record
-            for record in context.records.versions(TOPIC_ALERTS, key)
+        found = [
+            (author.member, body)
+            for record in context.records.versions(TOPIC_ALERTS, RecordKey(kind, service.id))
             if (author := context.membership.author_of(record))
-            and (author.member == service.owner) == by_owner
+            for body in decode_bodies([record], BackupDeadlineBody)
         ]
-        return max(
-            decode_bodies(records, BackupDeadlineBody), key=lambda deadline: deadline.rank(now), default=None
-        )
+        return dict(sorted(found, key=lambda pair: pair[1].rank(now)))
 
     def _list_failure_keys(self) -> list[bytes]:
         """Return the keys under which any node reports a failure, which are few among all that ever did."""
@@ -196,6 +227,8 @@ class ProblemRegistry:
         service = self._context.catalog.service(ServiceId(body.subject))
         if service is None or kind.source not in ("owner", "runner"):
             return False
+        if kind is kinds.BACKUP_PROBLEM and body.name:
+            return body.name == author.member.hex()  # It counts only while that member's schedule does.
         if kind.source == "owner":
             return author.member == service.owner
         return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
@@ -213,7 +246,14 @@ class ProblemRegistry:
 
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
-        self._publish([ProblemBody(kinds.BACKUP_PROBLEM.code, service, "", failure)], now)
+        me = self._context.membership.owner_of(self._context.me)
+        known = self._context.catalog.service(service)
+        if me is None or known is None:
+            return
+        # A new owner's outcome also ends the failure from before the service was theirs.
+        texts = {"": failure, me.hex(): ""} if known.owner == me else {me.hex(): failure}
+        code = kinds.BACKUP_PROBLEM.code
+        self._publish([ProblemBody(code, service, name, text) for name, text in texts.items()], now)
 
     @handles(SnapshotLossReported)
     def on_snapshot_loss(self, service: ServiceId, snapshot: str, text: str, now: Instant) -> None:
@@ -221,16 +261,26 @@ class ProblemRegistry:
 
     @handles(BackupScheduled)
     def on_backup_scheduled(
-        self, service: ServiceId, plan_ms: int, due_s: int, interval_s: int, grace_s: int, now: Instant
+        self,
+        service: ServiceId,
+        plan_ms: int,
+        due_s: int,
+        interval_s: int,
+        grace_s: int,
+        last_s: int,
+        now: Instant,
     ) -> None:
         """Publish the schedule of a backup, unless the group knows the same or a later one."""
         context = self._context
-        body = BackupDeadlineBody(plan_ms, due_s, interval_s, grace_s)
+        body = BackupDeadlineBody(plan_ms, due_s, interval_s, grace_s, last_s)
         known = context.catalog.service(service)
-        if known is None or known.owner != context.membership.owner_of(context.me):
+        me = context.membership.owner_of(context.me)
+        if known is None or me is None:
             return
-        if (before := self.find_backup_deadline(known, now)) is None or body.rank(now) > before.rank(now):
-            item = RecordKey(KIND_BACKUP_DEADLINE, service), encode_body(body)
+        kind = KIND_BACKUP_DEADLINE if known.owner == me else KIND_OTHER_DEADLINE
+        before = self._read_deadlines(kind, known, now).get(me)
+        if before is None or body.rank(now) > before.rank(now):
+            item = RecordKey(kind, service), encode_body(body)
             try:
                 self._writes.submit(TOPIC_ALERTS, [item], now)
             except CollaError as error:

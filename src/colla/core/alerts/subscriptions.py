@@ -206,6 +206,18 @@ class SubscriptionRegistry:
             key=lambda s: s.options.name,
         )
 
+    def list_former_subscribers(self) -> list[MemberId]:
+        """Return the former members whose subscription ended only with their membership."""
+        records = self._context.records
+        subscribers = [
+            MemberId(key.subject[:KEY_BYTES])
+            for key in records.keys(TOPIC_ALERTS, KIND_SUBSCRIPTION)
+            if not records.versions(TOPIC_ALERTS, RecordKey(KIND_REMOVAL, key.subject))
+            for record in records.versions(TOPIC_ALERTS, key)
+            if self._membership.last_owner_of(record.log.node) == key.subject[:KEY_BYTES]
+        ]
+        return [member for member in dict.fromkeys(subscribers) if self._membership.member(member) is None]
+
     def require_own(self, name: str) -> AlertSubscription:
         """Return the owner's subscription with this name, or raise `CollaError` with the code `not_found`."""
         found = next(

@@ -80,6 +80,8 @@ class LocalNodeState:
         """The nodes that were often off when this node last heard of them."""
         self.known_sites: dict[NodeId, str] = {}
         """The sites that the nodes had when this node last heard of them."""
+        self.missed_since_s: dict[NodeId, float] = {}
+        """When this node last saw each other node, or else first knew of it (Unix time)."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
         self.uses_relays = False

@@ -139,13 +139,14 @@ class SnapshotsMeasured(CoreEvent, frozen=True):
 
 
 class BackupScheduled(CoreEvent, frozen=True):
-    """This node's view of when the next backup of one of its member's services is due. It may be repeated.
+    """This node's view of when the next backup under one of its member's plans is due. It may be repeated.
 
     Attributes:
         plan_ms: When the plan was set, as Unix time in milliseconds.
         due_s: When the next backup is or was due, as Unix time.
         interval_s: The time between backups, or 0 if they are disabled.
         grace_s: How late a backup may be before it is overdue.
+        last_s: When the latest backup under the plan started, as Unix time, or 0.
     """
 
     service: ServiceId
@@ -153,6 +154,7 @@ class BackupScheduled(CoreEvent, frozen=True):
     due_s: int
     interval_s: int
     grace_s: int
+    last_s: int = 0
 
 
 class NodeInspected(CoreEvent, frozen=True):

@@ -32,6 +32,7 @@ LAST_SEEN_ENTRY = "presence/seen"
 UPTIME_ENTRY = "presence/hours"
 LAPTOPS_ENTRY = "presence/laptops"
 SITES_ENTRY = "presence/sites"
+UNSEEN_ENTRY = "presence/unseen"
 GAPS_MAX = 256
 PHASE_TEXTS = {
     PresencePhase.SUSPECTED: "is suspected to be offline",
@@ -58,6 +59,13 @@ def _load_sites(durable: DurableState) -> dict[NodeId, str]:
         return {}
 
 
+def _load_times(durable: DurableState, entry: str) -> dict[NodeId, float]:
+    try:
+        return msgspec.msgpack.decode(durable.local_entries.get(entry, b""), type=dict[NodeId, float])
+    except DECODE_ERRORS:
+        return {}
+
+
 class GroupAgent:
     """Records when other nodes were last online and this node's own uptime, and logs nodes that come and go.
 
@@ -72,6 +80,9 @@ class GroupAgent:
         self.uptime = UptimeTracker(context.config, context.durable)
         context.own.known_laptops = _load_laptops(context.durable)
         context.own.known_sites = _load_sites(context.durable)
+        self._unseen_s = _load_times(context.durable, UNSEEN_ENTRY)
+        """When this node first knew of each node that it has never seen online (Unix time)."""
+        context.own.missed_since_s = self._unseen_s | self.last_seen.times_s
 
     def start(self, now: Instant) -> None:
         """Start the timer that periodically persists the last-seen times."""
@@ -147,7 +158,16 @@ class GroupAgent:
             writes.append(StoreLocalEntry(SITES_ENTRY, msgspec.msgpack.encode(sites)))
         entries = filter(None, map(self._context.presence.entry, nodes))
         seen = [entry.node for entry in entries if entry.node != me and not entry.may_be_stale]
+        unseen_s = {
+            node: self._unseen_s.get(node, now.wall_s)
+            for node in members
+            if node != me and node not in seen and not self.last_seen.at_s(node)
+        }
+        if unseen_s != self._unseen_s:
+            self._unseen_s = unseen_s
+            writes.append(StoreLocalEntry(UNSEEN_ENTRY, msgspec.msgpack.encode(unseen_s)))
         self.last_seen.record(seen, members, now, *writes)
+        self._context.own.missed_since_s = unseen_s | self.last_seen.times_s
 
     def _schedule(self, now: Instant) -> None:
         self._context.outbox.wake_in(self._context.config.presence.seen_interval_s, LastSeenDue(), now)
@@ -274,16 +294,11 @@ class LastSeen:
     def __init__(self, outbox: Outbox, durable: DurableState) -> None:
         """Load the stored times. A malformed entry is ignored."""
         self._outbox = outbox
-        try:
-            self._at_s = msgspec.msgpack.decode(
-                durable.local_entries.get(LAST_SEEN_ENTRY, b"\x80"), type=dict[NodeId, float]
-            )
-        except DECODE_ERRORS:
-            self._at_s = {}
+        self.times_s = _load_times(durable, LAST_SEEN_ENTRY)
 
     def at_s(self, node: NodeId) -> float:
         """Return when `node` was last seen online as Unix time in seconds, or 0.0 if it never was."""
-        return self._at_s.get(node, 0.0)
+        return self.times_s.get(node, 0.0)
 
     def record(
         self, nodes: Iterable[NodeId], members: Iterable[NodeId], now: Instant, *extra_writes: StoreLocalEntry
@@ -294,12 +309,12 @@ class LastSeen:
             members: All nodes of the group. The stored times of any other nodes are dropped.
             extra_writes: Other values to store together with the times.
         """
-        at_s = dict(self._at_s)
+        at_s = dict(self.times_s)
         at_s.update((node, now.wall_s) for node in nodes)
         known = dict.fromkeys(members)
         at_s = {node: at_s[node] for node in sorted(at_s) if node in known}
-        if at_s != self._at_s or extra_writes:
-            self._at_s = at_s
+        if at_s != self.times_s or extra_writes:
+            self.times_s = at_s
             self._outbox.persist(
                 StoreLocalEntry(LAST_SEEN_ENTRY, msgspec.msgpack.encode(at_s)), *extra_writes
             )

@@ -7,6 +7,7 @@
   that `confirmations` writes.
 - `first_primary`: the deploying node chooses where a new volume starts.
 - `audience`: who may use it, and who may read its variables, whose keys `variable_keys` fetches.
+- `backup_access`: who may back it up.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.

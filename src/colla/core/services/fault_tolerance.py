@@ -98,6 +98,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
         offline_causes: Why this node cannot reach each offline node, if it has looked into that.
         states: The state of each active service.
         relay_failures: Why this node cannot use each public relay that is not connected.
+        gone_nodes: The nodes that this node has not seen for a week.
     """
 
     reports: Mapping[NodeId, ReadinessReport]
@@ -107,6 +108,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
     offline_causes: Mapping[NodeId, OfflineCause] = {}
     states: Mapping[ServiceId, ServiceState] = {}
     relay_failures: tuple[RelayProblem, ...] = ()
+    gone_nodes: tuple[NodeId, ...] = ()
 
 
 class ServiceForecast(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.time import Instant
 from colla.core.services.audience import may_read_variables
 from colla.core.services.authorship import list_coauthors
+from colla.core.services.backup_access import may_back_up
 from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_records import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, secret_key
 from colla.core.services.mastership import UNREADY, Mastership
@@ -135,10 +136,13 @@ class SecretKeyring:
     Invariants: only keys that decrypt a current secret of the service are kept. Plaintext values are produced
     on demand and never stored. Received keys are deleted `kept_s` after the service's last local replica was
     seen, or at once when the service is removed. The nodes of the service's owner keep them, because the
-    nodes for which they were wrapped may be gone.
+    nodes for which they were wrapped may be gone, and so do the nodes that back the service up.
     """
 
     def __init__(self, context: Context) -> None:
+        self._context = context
+        self.backed_up: dict[ServiceId, bool] = {}
+        """Whether the local member's plan for a service is enabled, once this node has reported that."""
         self._identity = identity = context.identity
         self._config = context.config.secrets
         self._rng = context.rng
@@ -162,6 +166,13 @@ class SecretKeyring:
         existing = self._catalog.service(service)
         needed = list_needed_secrets(existing) if existing else []
         return tuple(secret for secret in needed if self._key_of(service, secret) is None)
+
+    def keeps_secrets(self, service: Service, now: Instant) -> bool:
+        """Return whether this node needs the keys of a service's secrets even while it does not run it."""
+        me = self._identity.node
+        if service.owner == self._membership.owner_of(me):
+            return True
+        return self.backed_up.get(service.id, False) and may_back_up(self._context, service, me, now)
 
     def list_missing_variables(self, service: Service) -> list[EncryptedSecret]:
         """Return the variables that this node cannot decrypt, including those that a rollback needs."""
@@ -278,7 +289,7 @@ class SecretKeyring:
                 known = self._catalog.service(service)
                 may_read = known and may_read_variables(self._membership, known, self._identity.node)
                 staying = [secret.id for secret in self._list_variables(service)] if may_read else []
-                if known and known.owner == self._membership.owner_of(self._identity.node):
+                if known and self.keeps_secrets(known, now):
                     staying += [secret.id for secret in known.secrets]
                 received = self._received[service]
                 self._store_keys(service, {name: key for name, key in received.items() if name in staying})
@@ -482,15 +493,12 @@ class KeyDistributor:
 
         The instruction is silently ignored if `peer` is not that scheduler, the service is not active, the
         named node may not run it, this node has none of the keys, or the disk is too full to record the
-        transfer. A node that may read the service's variables can order their keys for itself, and a node of
-        the service's owner also those of its secrets.
+        transfer. A node that may read the service's variables can order their keys for itself, and a node
+        that may back it up also those of its secrets.
         """
         service = self._context.catalog.service(order.service)
         if service and order.node == peer and may_read_variables(self._context.membership, service, peer):
-            if (
-                self._context.membership.owner_of(peer) == service.owner
-                and not self._context.outbox.disk_full
-            ):
+            if may_back_up(self._context, service, peer, now) and not self._context.outbox.disk_full:
                 self._deliver(service, order, None)
                 return
             sealed = self._keyring.export_variable_keys(service, order.secrets, peer)
@@ -525,7 +533,7 @@ class KeyDistributor:
             self._deliver(service, order, chooser)
 
     def _deliver(self, service: Service, order: KeyDeliveryOrder, chooser: NodeId | None) -> None:
-        """Send the keys that this node has. `chooser` is None if the recipient belongs to the owner."""
+        """Send the keys that this node has. `chooser` is None if the recipient has asked for them."""
         sealed = self._keyring.export_keys(service, order.secrets, order.node)
         if sealed is not None:
             self._audit(service, order, chooser)
@@ -542,7 +550,12 @@ class KeyDistributor:
             self._audited.clear()
         self._audited.update(((secret.id, order.node), None) for secret in new)
         names = ", ".join(secret.name for secret in new)
-        reason = "belongs to the owner" if chooser is None else f"{name(chooser)} selected"
+        if chooser is not None:
+            reason = f"{name(chooser)} selected"
+        elif self._context.membership.owner_of(order.node) == service.owner:
+            reason = "belongs to the owner"
+        else:
+            reason = "asked for them to make backups"
         text = f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which {reason}"
         self._context.outbox.notify("secret_keys_shared", text, service=service.id, node=order.node)
 

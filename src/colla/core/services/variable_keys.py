@@ -5,6 +5,7 @@ replica. Unlike the keys of secrets, these are therefore fetched as soon as a no
 
 The key of a secret is wrapped only for the nodes that its owner had when it was set. A later node or a later
 owner fetches it too, because the secret would otherwise be lost with those nodes and the running replica.
+So does a node that backs up another member's service.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from typing import Any
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
-from colla.core.contract.events import CatalogChanged, MembershipChanged, PresenceChanged
+from colla.core.contract.events import BackupScheduled, CatalogChanged, MembershipChanged, PresenceChanged
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import Instant
 from colla.core.services.audience import may_read_variables
 from colla.core.services.messages import KeyDeliveryOrder
 from colla.core.services.secrets import SecretKeyring, list_needed_secrets
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.service import EncryptedSecret, Service
 
 FIRST_DELAY_S = 0.1
@@ -52,6 +53,22 @@ class VariableKeyFetcher:
             self._delay_s = FIRST_DELAY_S
             self._timer.set(now.boot_s + self._delay_s, now)
 
+    @handles(BackupScheduled)
+    def on_backup_scheduled(
+        self,
+        service: ServiceId,
+        plan_ms: int,
+        due_s: int,
+        interval_s: int,
+        grace_s: int,
+        last_s: int,
+        now: Instant,
+    ) -> None:
+        """Fetch the keys of a service's secrets once this node backs it up."""
+        if self._keyring.backed_up.get(service, False) != bool(interval_s):
+            self._keyring.backed_up[service] = bool(interval_s)
+            self.on_group_changed(now)
+
     @handles(VariableKeysDue)
     def on_timer(self, timer: VariableKeysDue, late_s: float, now: Instant) -> None:
         """Request each missing key from a few nodes, and set the timer again if any is missing."""
@@ -62,15 +79,15 @@ class VariableKeyFetcher:
         for service in context.catalog.services():
             if not may_read_variables(context.membership, service, context.me):
                 continue
-            if missing := self._list_missing(service):
+            if missing := self._list_missing(service, now):
                 order = KeyDeliveryOrder(service.id, tuple(secret.id for secret in missing), context.me)
                 for node in self._choose_holders(service, missing):
                     context.outbox.send(node, order)
                 self._timer.set(now.boot_s + self._delay_s, now)
 
-    def _list_missing(self, service: Service) -> list[EncryptedSecret]:
+    def _list_missing(self, service: Service, now: Instant) -> list[EncryptedSecret]:
         missing = self._keyring.list_missing_variables(service)
-        if service.owner == self._context.membership.owner_of(self._context.me):
+        if self._keyring.keeps_secrets(service, now):
             missing += [
                 secret for secret in self._keyring.missing_secrets(service.id) if secret not in missing
             ]

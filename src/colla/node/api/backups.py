@@ -22,6 +22,7 @@ from colla.api.backups import (
     BackupRestoreResponse,
     BackupRunResponse,
     BackupScheduleInfo,
+    BackupScheduleQuery,
     BackupSearchRequest,
     BackupSearchResponse,
     HostedRepositoryChange,
@@ -61,6 +62,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX, NODE_PREFIX, list_audience_nodes
 from colla.node.api.deployed_files import create_with_files
 from colla.node.api.key_values import write_key_values
+from colla.node.api.other_backups import list_other_schedules
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.unfinished_restores import discard_unfinished, find_unfinished
 from colla.node.api.unrunnable import describe_unrunnable, is_unrunnable, warn_about_unrunnable
@@ -193,14 +195,16 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
 
 
 @routes.get("backup-schedules", dashboard="write")
-async def _list_schedules(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]:
-    """List the backup schedules of the caller's services."""
-    return tuple(call.node.backups.list_schedules())
+async def _list_schedules(call: ApiCall[BackupScheduleQuery]) -> tuple[BackupScheduleInfo, ...]:
+    """List the caller's backup schedules, and on request those of other members."""
+    others = list_other_schedules(call.core) if call.body.others else []
+    return (*call.node.backups.list_schedules(), *others)
 
 
 @routes.post(
     "services/{name}/backup-schedule",
     "not_owner",
+    "not_allowed",
     "no_volume",
     "recovery_file_untrusted",
     *_RESTIC_ERRORS,
@@ -211,6 +215,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     """Schedule backups of a service to a restic repository, which is created if it does not exist."""
     service = call.resolve_service()
     backups = call.node.backups
+    backups.require_permission(service)
     target = await _make_target(call, call.body.repository, create=True)
     body = call.body
     plan = await backups.enable(
@@ -218,6 +223,8 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     )
     has_file = await open_to_recovery_files(call, target.repository)
     info = backups.describe_schedule(service)
+    if service.owner != call.core.context.require_member():
+        return BackupEnableResponse(info, plan.target.backup_key, has_file)  # The advice is for the owner.
     info = replace(info, findings=(*info.findings, *await _check_backup_site(call, service)))
     if found := HOSTED_ADDRESS.fullmatch(target.repository):
         host = NodeId(bytes.fromhex(found[1]))
@@ -286,6 +293,7 @@ async def _disable_backups(call: ApiCall[None]) -> BackupScheduleInfo:
 @routes.post(
     "services/{name}/backups",
     "not_owner",
+    "not_allowed",
     "no_backup",
     "no_primary",
     *_RESTIC_ERRORS,
@@ -573,13 +581,17 @@ def adapt_specification(
     warnings: list[Finding] = []
     services = {service.id.hex() for service in core.catalog.services()}
     original = next((found for found in core.catalog.services() if found.id.hex() == manifest.service), None)
-    is_own = original is not None and original.owner == core.context.require_member()
-    if original and is_own:
+    plan = call.node.backups.store.plans.get(original.id) if original else None
+    # An original that somebody has taken from the caller must not decide who gets the copy.
+    is_trusted = original is not None and (
+        original.owner == core.context.require_member() or (plan is not None and plan.is_for_others)
+    )
+    if original and is_trusted:
         specification, warnings = _apply_later_restrictions(specification, original)
     specification, unknown_nodes = _drop_unknown_nodes(call, specification)
     warnings += unknown_nodes
     known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
-    if original and is_own and original.specification.audience != manifest.specification.audience:
+    if original and is_trusted and original.specification.audience != manifest.specification.audience:
         # The earlier audience may include someone whom the owner has excluded, and the current one a thief.
         specification = replace(specification, audience=(MINE,))
         text = "The audience of the original has changed since then, so only you may use this copy."

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.members.python_changes import check_own_python
 from colla.core.node import Core
+from colla.core.presence.absence import is_gone
 from colla.core.presence.anomalies import CLOCK_HINT
 from colla.environments.protocol import EnvironmentInfo
 from colla.model import finding_kinds as kinds
@@ -104,8 +105,8 @@ async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> 
 def check_administrators(core: Core) -> list[Finding]:
     """Return a warning if the loss of one node would leave the group without an administrator for good."""
     node = find_irreplaceable_node(core.membership, time.time())
-    if node is None:
-        return []
+    if node is None or is_gone(core.context, node.member, now()):
+        return []  # Once it is gone, `list_absence_warnings` says what is left to do.
     name = core.member_name(node.member)
     text = (
         f"If {node.name} is lost, nobody can manage the group's members again, because it is the only "

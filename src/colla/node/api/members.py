@@ -25,7 +25,7 @@ from colla.api.members import (
 )
 from colla.api.services import ServiceInfo
 from colla.core.contract.events import CoreRequest
-from colla.core.contract.roles import Role
+from colla.core.contract.roles import Permission, Role
 from colla.core.contract.views import NodeInfo, PresencePhase
 from colla.core.members.administrators import list_recovery_tokens
 from colla.core.members.join_tokens import (
@@ -65,6 +65,7 @@ from colla.model.own_login import warn_about_setup
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.alerts.subscriptions import list_alert_warnings
+from colla.node.api.absences import list_absence_warnings
 from colla.node.api.audience import find_exposure, follow_delegates
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
@@ -78,6 +79,7 @@ from colla.node.api.local_node import (
 )
 from colla.node.api.narrowing import NARROWING_ERRORS, change_access
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
+from colla.node.api.other_backups import list_unattended_backups
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
 from colla.node.api.removal_notice import describe_removal, is_removed
@@ -94,6 +96,7 @@ from colla.node.api.transfer_offers import (
     warn_about_stopped_backups,
 )
 from colla.node.api.volumes import list_capture_warnings, list_set_aside_warnings, list_unsent_write_warnings
+from colla.node.departure.successors import list_ended_offers
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
     describe_incompatibility,
@@ -147,6 +150,8 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *check_agents(node),
         *list_overruled_answers(core.context),
         *list_succession_warnings(core),
+        *list_unattended_backups(core),
+        *list_absence_warnings(core),
         *_check_own_services(core),
         *list_scratch_evictions(core, now()),
         *await list_capture_warnings(call),
@@ -402,6 +407,9 @@ async def _set_role(call: ApiCall[RoleRequest]) -> GroupChangeResponse:
     member = call.resolve_member(call.path["name"])
     role = _parse_role(call.body.role)
     findings = await prepare_role_change(call, member, role)
+    if not role.has_permission(Permission.OFFER):
+        losses = list_ended_offers(call.core, [member], "will")
+        findings += tuple(Finding("warning", kinds.OFFERS_ENDED.code, loss.text) for loss in losses)
     changed: GroupChanged = await call.submit(SetMemberRole(member, role))
     return GroupChangeResponse(changed.copies, findings)
 

@@ -325,7 +325,7 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
     ]
     with_backups = [
         service
-        for service in services
+        for service in core.catalog.services()
         if core.objects.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
     ]
     node = core.node_name(token.node)

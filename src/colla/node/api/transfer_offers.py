@@ -120,7 +120,7 @@ def warn_about_stopped_backups(core: Core, service: Service) -> tuple[Finding, .
     if core.findings.problems.find_stopped_backups(service, now()) is None:
         return ()
     name = core.display_name(service)
-    text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
+    text = f"The scheduled backups of {name} have stopped, because they do not pass to a new owner."
     return (warn_about_service(name, kinds.BACKUPS_STOPPED, text, Fix("back_up_all", value="REPOSITORY")),)
 
 

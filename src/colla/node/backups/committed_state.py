@@ -16,13 +16,14 @@ from colla.capture import protocol
 from colla.capture.fallback.inventory import ENTRIES_MAX, InventoryTooLargeError, VolumeInventory
 from colla.capture.protocol import FileChange
 from colla.core.node import Core
+from colla.core.services.backup_access import may_back_up
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumeStatus
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
-from colla.node.runner import CoreClient
+from colla.node.runner import CoreClient, now
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.fallback.listing import VolumeListing
 from colla.node.volumes.replica.read_view import ReadView
@@ -163,7 +164,9 @@ class CommittedStateReader:
         return service
 
     async def _authorize(self, caller: NodeId, request: VolumeRequest) -> None:
-        authorize_request(self._core(), self._require_service(request), caller)
+        service = self._require_service(request)
+        if not may_back_up(self._core().context, service, caller, now()):
+            authorize_request(self._core(), service, caller)
 
     async def _send_changes(
         self, caller: NodeId, request: VolumeRequest, chunks: AsyncIterator[bytes]

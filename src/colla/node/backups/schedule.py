@@ -1,4 +1,4 @@
-"""The plan of a service's backups, and the rules for when each of the owner's nodes runs one.
+"""The plan of a service's backups, and the rules for when each of its member's nodes runs one.
 
 This module does no I/O. All times are Unix times in seconds, so a run that was due while a computer was off
 or asleep is made up for. The nodes need no agreement: if two of them run at once, there is one backup more.
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
 from colla.http.destinations import may_be_public_name
+from colla.model.compatibility import Since
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, ServiceId, digest
 from colla.node.backups.retention import has_recent_clock_jump, select_retained
@@ -70,6 +71,8 @@ class BackupPlan(msgspec.Struct, frozen=True):
         inherited_ms: When it was copied from the default plan, or 0. The copy keeps `changed_ms`, so that it
             never replaces a later choice that this node has yet to hear of.
         min_protocol: The lowest protocol that understands all of it. `BackupPlanStore.save` sets this.
+        is_for_others: Whether it was set for another member's service. Any other plan holds only while its
+            member owns the service.
     """
 
     target: BackupTarget
@@ -82,6 +85,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     restored_from: str = ""
     inherited_ms: int = 0
     min_protocol: int = 0
+    is_for_others: Annotated[bool, Since(20)] = False
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,8 @@
-"""Enables, schedules and runs the backups of the local member's services.
+"""Enables, schedules and runs the local member's backups.
 
 Invariants:
-- A node backs up only services that its member owns, and only to a repository that this member chose.
+- A node backs up only what `may_back_up` permits, and only to a repository that its member chose. Another
+  member's service needs a plan that names it, so no default and no transfer starts such backups.
 - Only `enable` and `enable_all` create a repository. A run on a disk that is not mounted fails.
 - A run counts as a backup only after restic has stored all files that the volume can supply. It has no
   problem only if it lacks none, and a check afterward found the whole repository intact, with every backup
@@ -28,6 +29,7 @@ from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo, BackupRunRespon
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
+from colla.core.services.backup_access import is_backup_member, list_backup_nodes
 from colla.model import finding_kinds as kinds
 from colla.model.compatibility import too_new_error
 from colla.model.encryption import CONTENT_KEY_BYTES
@@ -80,6 +82,9 @@ RESTORE_PREFIX: Final = "restore-"
 ENABLING_LOCK: Final = "enabling"
 """All repositories share this lock, because one repository can have several addresses."""
 ENABLING_WAIT_S: Final = 300.0
+KEYS_WAIT_S = 10.0
+"""How long a backup of another member's service waits for the keys of its secrets."""
+KEYS_POLL_S: Final = 0.1
 ATTEMPTS_MAX: Final = 2
 """A backup that its check finds damaged is made again after the repair."""
 
@@ -102,7 +107,7 @@ def _is_inside(repository: str, directory: Path) -> bool:
 
 
 class BackupService:
-    """Backs up the local member's services with restic. Methods raise `CollaError`."""
+    """Makes the local member's backups with restic. Methods raise `CollaError`."""
 
     def __init__(
         self,
@@ -327,10 +332,10 @@ class BackupService:
             trusts_file: Whether the user has agreed to a repository or a key from a recovery file.
 
         Raises:
-            CollaError: `not_owner`, `no_volume`, `bad_option` for a repository inside the node's data
+            CollaError: An error of `require_permission`, `bad_option` for a repository inside the node's data
                 directory, `recovery_file_untrusted`, or an error of `ResticRepository`, such as `wrong_key`.
         """
-        self._require_owner(service)
+        self.require_permission(service)
         if trusts_file and not target.credentials:
             target = replace(target, credentials=self.store.find_credentials(target.repository))
         return await self._enable(service.id, target, interval_s, restored_from, trusts_file=trusts_file)
@@ -378,7 +383,7 @@ class BackupService:
         whose backups were disabled stays without them only if the default plan is enabled already.
 
         Raises:
-            CollaError: As `enable`, except `not_owner` and `no_volume`.
+            CollaError: As `enable`, except those of `require_permission`.
         """
         for planned in self._list_plan_ids():
             await self._synchronize(planned)
@@ -433,7 +438,7 @@ class BackupService:
     def follows_default(self, service: Service) -> bool:
         """Return whether the service is backed up to the repository of the default plan."""
         plan = self.store.plans.get(service.id)
-        default = self.get_default_plan()
+        default = self.get_default_plan() if self._is_owned(service) else None
         return bool(
             plan and default and plan.interval_s and plan.target.repository == default.target.repository
         )
@@ -497,7 +502,7 @@ class BackupService:
         await self._synchronize(service.id)
         plan = self.store.plans.get(service.id)
         if self._is_owned(service) and plan is None and service.id not in self._sharing_errors:
-            self._require_owner(service)
+            self.require_permission(service)
             self._report(BackupScheduled(service.id, 0, 0, 0, 0))
             return
         target = replace((await self.load_plan(service)).target, credentials={})
@@ -519,9 +524,13 @@ class BackupService:
         name = known.name if known else ""
         me = self._core().identity.node
         origin = before.restored_from if before else ""
-        return BackupPlan(
+        plan = BackupPlan(
             target, interval_s, changed_ms, me, status_key, service_name=name, restored_from=origin
         )
+        if not interval_s:
+            # The other members must learn that it has ended, even if the service has another owner by now.
+            return replace(plan, is_for_others=before is not None and before.is_for_others)
+        return replace(plan, is_for_others=known is not None and not self._is_owned(known))
 
     async def _set_plan(self, service: ServiceId, plan: BackupPlan) -> None:
         await self.store.save(service, plan)
@@ -543,28 +552,60 @@ class BackupService:
         """Tell the core when the next backup is due, so that other nodes notice if it is not made."""
         core = self._core()
         plan = self.store.plans.get(service)
-        if plan is None:
+        known = core.catalog.service(service)
+        if plan is None or known is None or not (plan.is_for_others or self._is_owned(known)):
             return
         entries = filter(None, map(core.presence.entry, self.store.list_own_nodes()))
         grace_s = schedule.find_grace_s(
             plan, has_stable_node=any(entry.announcement.stable for entry in entries)
         )
-        due_s = schedule.find_due_s(plan, self.store.list_runs(service), time.time())
-        self._report(
-            BackupScheduled(service, plan.changed_ms, int(due_s), int(plan.interval_s), int(grace_s))
-        )
+        runs = self.store.list_runs(service)
+        due_s = schedule.find_due_s(plan, runs, time.time())
+        last_s = schedule.find_last_success(runs, time.time())[0]
+        times_s = (int(due_s), int(plan.interval_s), int(grace_s), int(last_s))
+        self._report(BackupScheduled(service, plan.changed_ms, *times_s))
 
     def _is_owned(self, service: Service) -> bool:
         return service.owner == self._core().membership.owner_of(self._core().identity.node)
 
-    def _require_owner(self, service: Service) -> None:
-        if not self._is_owned(service):
-            owner = self._core().member_name(service.owner)
-            text = f"Only the owner of {service.name} can back it up."
+    def _list_runners(self, service: Service, plan: BackupPlan) -> list[NodeId]:
+        """Return the local member's nodes that may follow `plan`."""
+        if self._is_owned(service):
+            return self.store.list_own_nodes()
+        context = self._core().context
+        nodes = list_backup_nodes(context, service, context.require_member(), now())
+        return nodes if plan.is_for_others else []
+
+    def _is_runner(self, service: Service, plan: BackupPlan) -> bool:
+        return self._is_owned(service) or self._core().identity.node in self._list_runners(service, plan)
+
+    def _is_worth_saving(self, service: Service) -> bool:
+        """Return whether a service has data, or a program of which the local member may have no copy."""
+        plan = self.store.plans.get(service.id)
+        return self._has_data(service) or not self._is_owned(service) or bool(plan and plan.is_for_others)
+
+    def require_permission(self, service: Service) -> None:
+        """Check that this node can back up the service.
+
+        Raises:
+            CollaError: `not_owner` if its member may not, `not_allowed` if it may not store the service, or
+                `no_volume` for a service of its member without data.
+        """
+        core = self._core()
+        if self._is_owned(service):
+            if not self._is_worth_saving(service):
+                hint = "Deploy it with `--volume DIRECTORY` to add one."
+                raise CollaError("no_volume", f"{service.name} has no volume, and has stored no keys.", hint)
+            return
+        me = core.context.require_member()
+        owner = core.member_name(service.owner)
+        if not is_backup_member(core.context, service, me, now()):
+            text = f"Only the owner of {service.name}, its delegates and the administrators can back it up."
             raise CollaError("not_owner", text, f"Ask {owner} to do it.")
-        if not self._has_data(service):
-            hint = "Deploy it with `--volume DIRECTORY` to add one."
-            raise CollaError("no_volume", f"{service.name} has no volume, and has stored no keys.", hint)
+        if core.identity.node not in (nodes := list_backup_nodes(core.context, service, me, now())):
+            text = f"This node is not allowed to store {service.name}, so it cannot back it up."
+            hint = f"Run the command on {core.node_name(nodes[0])}." if nodes else f"Ask {owner} to do it."
+            raise CollaError("not_allowed", text, hint)
 
     # -- the schedule ---------------------------------------------------------------------------------------
 
@@ -592,8 +633,8 @@ class BackupService:
         core = self._core()
         if core.membership.owner_of(core.identity.node) is None:
             return []
-        stateful = filter(self._has_data, core.catalog.services())
-        return [service for service in stateful if self.store.has_plan(service.id)]
+        planned = [service for service in core.catalog.services() if self.store.has_plan(service.id)]
+        return list(filter(self._is_worth_saving, planned))
 
     async def _tend(self, service_id: ServiceId, now_s: float) -> None:
         core = self._core()
@@ -615,12 +656,12 @@ class BackupService:
         plan = self.store.plans.get(service_id)
         if service is None or plan is None or service_id in self._running:
             return
-        if not plan.interval_s or not self._is_owned(service):
+        if not plan.interval_s or not self._is_runner(service, plan):
             await self._sources.remove(service_id)
             return
         me = core.identity.node
         runs = self.store.list_runs(service_id)
-        nodes = self.store.list_own_nodes()
+        nodes = self._list_runners(service, plan)
         rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
         online = [node for node in nodes if node != me and core.presence.is_present(node)]
         is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
@@ -655,7 +696,10 @@ class BackupService:
             (started_under, task) = self._running[service_id]
             plan = self.store.plans[service_id]
             service = self._core().catalog.service(service_id)
-            if not (service and self._is_owned(service)) or plan.status_key != started_under.status_key:
+            if (
+                not (service and self._is_runner(service, plan))
+                or plan.status_key != started_under.status_key
+            ):
                 task.cancel()
                 await asyncio.wait([task])
 
@@ -665,14 +709,15 @@ class BackupService:
         """Make a backup that holds every write acknowledged so far, after any run that is under way.
 
         Raises:
-            CollaError: `not_owner`, `no_volume`, `no_backup` unless backups are enabled, `stopped` if the run
-                is canceled, or the error with which the run failed.
+            CollaError: An error of `require_permission`, `no_backup` unless backups are enabled, `stopped` if
+                the run is canceled, or the error with which the run failed.
         """
-        self._require_owner(service)
+        self.require_permission(service)
         await self.load_plan(service)
         if service.id in self._running:
             await asyncio.wait([self._running[service.id][1]])
-        if not (plan := self.store.plans[service.id]).interval_s:
+        plan = self.store.plans[service.id]
+        if not plan.interval_s or not self._is_runner(service, plan):
             hint = f"Run `colla backup enable {service.name} --to REPOSITORY`."
             raise CollaError("no_backup", f"Backups of {service.name} are disabled.", hint)
         task = self._running[service.id][1] if service.id in self._running else self._start_run(service, plan)
@@ -728,8 +773,11 @@ class BackupService:
                 f"The backup of {service.name} {'failed' if outcome else 'has a problem'}. {status.problem}"
             )
             self._notify(LocalEvent("backup_failed", text, service.id))
-        # The problem itself may name the repository, which only the owner may know.
-        hint = "The service's owner can see why with `colla backup ls`."
+        # The problem itself may name the repository, which only the plan's member may know.
+        maker = "The service's owner"
+        if not self._is_owned(service):
+            maker = self._core().member_name(self._core().context.require_member())
+        hint = f"{maker} can see why with `colla backup ls`."
         name = self._core().display_name(service)
         findings = self._list_loss_warnings(name, plan, {me: status})
         findings += (
@@ -810,6 +858,7 @@ class BackupService:
     async def _back_up(self, service: Service, repository: ResticRepository) -> tuple[ResticSummary, str]:
         """Store the service's files. Return restic's summary, and what the backup lacks."""
         holder = self._core().identity.node
+        await self._wait_for_secret_keys(service)
         if volume := service.specification.volume:
             status = await self.reader.wait_for_primary(service)
             holder = status.primary
@@ -825,6 +874,7 @@ class BackupService:
             core = self._core()
             service = core.catalog.service(service.id) or service
             _check_known(service)
+            self.require_permission(service)
             values = {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
             missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
             specification = core.services.keyring.require_variables(service.id, service.specification)
@@ -840,12 +890,24 @@ class BackupService:
         problems = [f"It is incomplete. {error}" for error in omissions]
         if keys.missing:
             problems.append(keys.describe_missing())
-        if missing:
+        if missing and not self._is_owned(service):
+            problems.append(
+                f"It lacks the secrets {', '.join(missing)}, because no node has sent their keys. A node "
+                "that runs the service or belongs to its owner must be online, with colla 0.3 or newer."
+            )
+        elif missing:
             problems.append(
                 f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set "
                 f"them again with `colla secret set {service.name} {' '.join(missing)}`."
             )
         return summary, " ".join(problems)
+
+    async def _wait_for_secret_keys(self, service: Service) -> None:
+        """Give the core time to fetch the keys of another member's secrets, which it does for a new plan."""
+        for _ in range(0 if self._is_owned(service) else round(KEYS_WAIT_S / KEYS_POLL_S)):
+            if not self._core().services.keyring.missing_secrets(service.id):
+                return
+            await asyncio.sleep(KEYS_POLL_S)
 
     def _flag_other_services(self, repository: str, health: RepositoryHealth) -> None:
         """Record a problem for each idle service in the same repository whose newest backup is damaged."""
@@ -957,9 +1019,10 @@ class BackupService:
             return BackupScheduleInfo(
                 name, self.format_address(plan.target.repository) if plan else "", findings=findings
             )
-        if self._is_owned(service) and (hosted := self.find_former_host(plan)):
+        is_in_effect = self._is_owned(service) or bool(self._list_runners(service, plan))
+        if is_in_effect and (hosted := self.find_former_host(plan)):
             loss = hosted.explain_absence()
-            fix = Fix("back_up_all", value="DIRECTORY")
+            fix = Fix("back_up_all" if self._is_owned(service) else "start_backups", value="DIRECTORY")
             hint = "Its owner may still have a copy."
             warning = warn_about_service(
                 name, kinds.BACKUP_PROBLEM, f"{name}: {loss.message}", fix, hint=hint
@@ -975,9 +1038,11 @@ class BackupService:
         missed = schedule.count_missed_runs(plan, runs, now_s)
         problem = schedule.find_problem(runs)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
-        if not (is_owned := self._is_owned(service)):
-            text = "Its backups have stopped, because you no longer own it."
-            findings = warn(kinds.BACKUPS_STOPPED, text, "disable_backups")
+        if not is_in_effect:
+            reason = "your nodes may no longer make them" if plan.is_for_others else "you no longer own it"
+            findings = warn(
+                kinds.BACKUPS_STOPPED, f"Its backups have stopped, because {reason}.", "disable_backups"
+            )
         elif missed >= schedule.MISSED_RUNS_WARNED:
             cause = f"One is running on {core.node_name(running[0])}." if running else error
             if host := self.find_sleeping_host(plan.target.repository):
@@ -992,10 +1057,10 @@ class BackupService:
         return BackupScheduleInfo(
             name,
             self.format_address(plan.target.repository),
-            plan.interval_s if is_owned else 0.0,
+            plan.interval_s if is_in_effect else 0.0,
             succeeded_s,
             core.node_name(node) if succeeded_s else "",
-            schedule.find_due_s(plan, runs, now_s) if is_owned else 0.0,
+            schedule.find_due_s(plan, runs, now_s) if is_in_effect else 0.0,
             schedule.find_last_check_s(runs, now_s),
             core.node_name(running[0]) if running else "",
             error or (LOST_BACKUPS if losses else ""),

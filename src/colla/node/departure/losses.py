@@ -38,7 +38,7 @@ from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.backups.schedule import ALL_SERVICES, find_last_success, is_repository_lost
 from colla.node.departure.dependencies import list_dependencies
 from colla.node.departure.interface import DepartingNode
-from colla.node.departure.successors import Succession, is_last_node
+from colla.node.departure.successors import Succession, is_last_node, list_ended_offers
 from colla.node.monitoring.fault_tolerance import (
     describe_absence,
     describe_lost_spare,
@@ -162,6 +162,7 @@ class LossFinder:
                 stranded = await self.list_stranded(hands_over=hands_over)
                 lost += [loss.name for loss in stranded]
                 found += [*stranded, *self._list_successors(lost), *self._list_gateways()]
+            found += list_ended_offers(self._core, self._members)
             found += await self._list_outages(lost, hands_over=bool(receivers))
             found += [*self._list_possible_writes(lost), *self._list_dependencies(bool(backups))]
         return tuple(sorted(found, key=lambda loss: not loss.is_permanent))

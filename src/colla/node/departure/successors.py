@@ -9,7 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -58,6 +58,23 @@ def is_last_node(core: Core) -> bool:
         return False
     member = core.context.require_member()
     return sum(node.member == member for node in core.membership.nodes()) == 1
+
+
+def list_ended_offers(core: Core, receivers: Collection[MemberId], verb: str = "would") -> Iterator[Loss]:
+    """Yield the offers that end once `receivers` cannot accept them, and the apps that then stop."""
+    offers: dict[tuple[MemberId, MemberId, bool], list[Service]] = {}
+    for service in core.catalog.services():
+        receiver = service.offered_to
+        if receiver and receiver in receivers and service.owner not in receivers and not service.trashed_ms:
+            stops = service.active and service.grace_until_s > 0
+            offers.setdefault((service.owner, receiver, stops), []).append(service)
+    for (giver, receiver, stops), services in offers.items():
+        owner = core.member_name(giver)
+        names = sorted(map(core.display_name, services))
+        text = f"The offer of {', '.join(names)} from {owner} to {core.member_name(receiver)} {verb} end."
+        if stops:
+            text += f" {owner} has left, so {', '.join(names)} {verb} stop until an administrator takes over."
+        yield Loss("handover", ",".join(names), text)
 
 
 def _list_own_services(core: Core) -> list[Service]:

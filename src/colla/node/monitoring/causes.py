@@ -43,6 +43,7 @@ EFFECTS: Final[dict[FindingStatus, tuple[FindingStatus, str, str]]] = {
 """By the status of a cause, the status that is shown, and the wording for one and for several services."""
 REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage", "force_failover")
 """The fixes with which one service would do without the offline nodes."""
+GONE_HINT: Final = "That has lasted over a week, so the group may need another computer."
 ASLEEP_CLAUSE: Final = "Laptops are off or asleep"
 REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
     "paused": ("is paused", Fix("resume_node")),
@@ -271,6 +272,11 @@ def _describe_offline(context: Context, observed: GroupObservation, cause: Findi
             cause, code=kinds.SITE_OFFLINE.code, text=clause, hint="Check its power and its network."
         )
     clause, hint = describe_silence(code, names, observed.relay_failures)
+    if code in ("nodes_offline", "addresses_invalid") and all(
+        node in observed.gone_nodes for node in offline
+    ):
+        hint = GONE_HINT
+        cause = replace(cause, fixes=(*cause.fixes, Fix("invite")))
     return replace(
         cause, code=FindingCode(code), text=clause, hint=hint, node=names[0] if len(names) == 1 else ""
     )

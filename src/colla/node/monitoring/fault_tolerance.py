@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from colla.api.services import FailureForecastInfo, FaultToleranceInfo
 from colla.core.domains.address_records import list_writers
 from colla.core.node import Core
+from colla.core.presence.absence import list_gone_nodes
 from colla.core.services.discovery import LocateService
 from colla.core.services.fault_tolerance import (
     Blocker,
@@ -345,6 +346,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
             for service in active
         },
         local.links.describe_network().relay_failures,
+        list_gone_nodes(core.context, now()),
     )
 
 

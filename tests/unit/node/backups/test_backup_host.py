@@ -261,7 +261,9 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
         api, "_make_target", AsyncMock(return_value=BackupTarget(make_hosted_address(BEN), KEY))
     )
     monkeypatch.setattr(api, "_check_backup_site", AsyncMock(return_value=[]))
-    call = Mock(resolve_service=lambda: Mock(allows_node=lambda node, _: is_allowed and node == BEN))
+    wiki = Mock(owner=ANNA, allows_node=lambda node, _: is_allowed and node == BEN)
+    call = Mock(resolve_service=lambda: wiki)
+    call.core.context.require_member.return_value = ANNA
     call.node.backups = Mock(enable=AsyncMock(), describe_schedule=lambda _: BackupScheduleInfo("wiki", ""))
     call.node.recovery.list_valid_files.return_value = []
     findings = (await api._enable_backups(call)).schedule.findings

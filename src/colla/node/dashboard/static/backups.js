@@ -2,14 +2,18 @@
 
 import { request, servicePath } from './api.js'
 import {
-  ActionButton, Card, Copyable, Field, Form, Loaded, Properties, usePoll, Warning,
+  ActionButton, Card, Copyable, Field, Form, listOrEmpty, Loaded, Properties, usePoll, Warning,
 } from './components.js'
 import { count, formatSize, formatTime } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
 
 const labels = {
-  notOwner: owner => `Only ${owner} can see and change the backups, on a node of their own.`,
+  notOwner: owner => `Only ${owner}, the app’s delegates and the administrators can make its backups.`,
+  ofOthers: 'You can make backups of your own, with your own key. They include the app’s secrets.',
+  byMember: member => `Last backup by ${member}`,
+  unknown: 'Unknown',
+  overdue: '. The next one is overdue.',
   title: 'Backups',
   offTitle: 'Set up a backup',
   off: 'Snapshots are stored with the data. Only a backup survives the loss of all nodes that hold it.',
@@ -81,10 +85,15 @@ export function Backups({ service, status, volume, seesBackups, schedules, sched
   const refresh = () => Promise.all([refreshOwn(), refreshShared()])
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
-  const isShared = schedule.interval_s > 0 && schedule.repository === shared?.repository
+  const isOwn = service.owner === status.node.member_name
+  const isShared = isOwn && schedule.interval_s > 0 && schedule.repository === shared?.repository
   const forAll = isShared || shared?.is_lost || !(schedule.interval_s || shared?.interval_s)
-  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, forAll, setEnabled, refresh }} />`
+  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, isOwn, forAll, setEnabled }}
+    refresh=${refresh} />`
+  const others = listOrEmpty(schedules)
+    .filter(one => one.service === service.name && one.member && one.interval_s)
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
+    ${others.length > 0 && html`<${Properties} rows=${others.map(describeOther)} />`}
     ${enabled?.has_recovery_file && schedule.interval_s > 0 && html`<div class="notice good" role="status">
       ${labels.opened} ${!findHost(enabled.schedule.repository, status) && labels.noteAddress}</div>`}
     ${enabled && !enabled.has_recovery_file && html`<div class="notice" role="status">
@@ -94,9 +103,16 @@ export function Backups({ service, status, volume, seesBackups, schedules, sched
     </div>`}
     <${Loaded} value=${shared && schedules}>${() => schedule.interval_s
       ? html`<${Schedule} ...${{ path, status, schedule, isShared, form, refresh }} />`
-      : html`<p>${labels.off}</p>${form}`}<//>
+      : html`<p>${isOwn ? labels.off : labels.ofOthers}</p>${form}`}<//>
   <//>`
 }
+
+/** Return the row for the schedule of another member. */
+const describeOther = ({ member, last_backup_s, is_last_unknown, is_overdue, error }) => [
+  labels.byMember(member),
+  (is_last_unknown ? labels.unknown : formatTime(last_backup_s) || labels.never)
+    + (is_overdue ? labels.overdue : error && `. ${error}`),
+]
 
 function Schedule({ path, status, schedule, isShared, form, refresh }) {
   const run = { action: () => request('POST', `${path}/backups`), done: labels.ran, refresh }
@@ -149,7 +165,7 @@ function sharesSite(member, volume, { nodes }) {
 const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some(([one]) => one === interval_s)
   ? labels.intervals : [[interval_s, labels.otherInterval(interval_s)], ...labels.intervals]
 
-function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refresh }) {
+function ScheduleForm({ path, status, volume, schedule, isOwn, forAll, setEnabled, refresh }) {
   const friends = listFriends(status, schedule.repository)
   const external = schedule.is_lost || findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
@@ -190,7 +206,8 @@ function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refr
       <${Field} label=${labels.secretKey} name="AWS_SECRET_ACCESS_KEY" type="password" />`}
     <${Field} label=${labels.interval} name="interval_s" options=${listIntervals(schedule)}
       initial=${schedule.interval_s || 86400} />
-    <${Field} label=${labels.all} hint=${labels.allHint} name="all" type="checkbox" initial=${forAll} />
+    ${isOwn && html`
+      <${Field} label=${labels.all} hint=${labels.allHint} name="all" type="checkbox" initial=${forAll} />`}
     <details><summary>${labels.existing}</summary>
       <${Field} label=${labels.backupKey} name="backup_key" type="password" />
     </details>

@@ -27,7 +27,7 @@ const labels = {
 export default function Restore({ selected, ...props }) {
   const { service, schedules } = props
   const [volume, refreshVolume] = usePoll(`${servicePath(service.name)}/volume`)
-  const schedule = listOrEmpty(schedules).find(one => one.service === service.name) || {}
+  const schedule = listOrEmpty(schedules).find(one => one.service === service.name && !one.member) || {}
   const shared = { ...props, volume, schedule, refresh: () => { props.refresh(); refreshVolume() } }
   const version = html`<${PreviousVersion} ...${shared} />`
   // The part that a link names comes first, so that it is in view on a phone too.

@@ -28,19 +28,21 @@ function StateCause({ state }) {
   </p>`
 }
 
-function describeBackup({ interval_s, last_backup_s, running_on, error, findings } = {}) {
+function describeBackup({ interval_s, last_backup_s, running_on, error, findings, ...other } = {}) {
   return !interval_s ? ['', labels.noBackup]
-    : error || findings.length ? ['warn', labels.backupProblem]
+    : error || findings.length || other.is_overdue ? ['warn', labels.backupProblem]
+    : other.is_last_unknown ? ['', labels.backupBy(other.member)]
     : last_backup_s ? ['good', labels.lastBackup(formatTime(last_backup_s))]
     : ['', running_on ? labels.firstBackupRunning : labels.firstBackup]
 }
 
 export function ServiceView({ name, tab, status, events, refresh }) {
   const service = status.services.find(candidate => candidate.name === name)
-  // Only its owner's nodes know the backups of a service.
-  const seesBackups =
-    service?.owner === status.node.member_name && hasVolume(service) && !session.readOnly
-  const [schedules, refreshSchedules] = usePoll(seesBackups && 'backup-schedules')
+  const [schedules, refreshSchedules] =
+    usePoll(Boolean(service) && hasVolume(service) && !session.readOnly && 'backup-schedules?others=true')
+  // The node lists a service of another member only if this member may back it up.
+  const listed = listOrEmpty(schedules).filter(one => one.service === name)
+  const seesBackups = !session.readOnly && (service?.owner === status.node.member_name || listed.length > 0)
   const { health } = useHealth(service?.locations.length > 0 && status)
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p class="buttons">
@@ -49,7 +51,8 @@ export function ServiceView({ name, tab, status, events, refresh }) {
   const [safety, report] = [health?.services, health?.fault_tolerance]
     .map(all => all?.find(one => one.service === name))
   const [severity, headline] = describeState(service)
-  const [backupSeverity, backup] = describeBackup(listOrEmpty(schedules).find(one => one.service === name))
+  const [backupSeverity, backup] = describeBackup(listed.filter(one => one.interval_s)
+    .toSorted((first, second) => second.last_backup_s - first.last_backup_s)[0])
   const url = service.locations.length > 0 && serviceUrl(service)
   return html`
     <div class="heading service-heading">
@@ -61,7 +64,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
     <p class="service-safety">
       ${report && service.state.is_serving && safety.state.is_serving && html`<a href=${serviceHref(name)}>
         <i class=${`dot ${{ safe: 'good', basic: '' }[safety.level] ?? 'warn'}`} />${safety.text}</a>`}
-      ${Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
+      ${seesBackups && Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
         <i class=${`dot ${backupSeverity}`} />${backup}</a>`}
     </p>
     <${Tabs} tabs=${SERVICE_TABS} base=${serviceHref(name)} selected=${tab} label=${name}

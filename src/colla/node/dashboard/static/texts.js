@@ -199,6 +199,7 @@ export const texts = {
     firstBackup: 'No backup yet',
     firstBackupRunning: 'The first backup is running…',
     backupProblem: 'The backup needs attention',
+    backupBy: member => `Backups by ${member}`,
     noBackup: 'Set up a backup',
     replicas: 'Replicas',
     desired: replicas => `Desired replicas: ${replicas}`,

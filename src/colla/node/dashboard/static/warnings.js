@@ -42,6 +42,7 @@ const labels = {
   domains: 'Open domains',
   checkDomain: 'Check the domain',
   nodes: 'Show nodes',
+  members: 'Show members',
   confirmNode: 'Confirm the node',
   confirmNodeQuestion: id => `Does a computer of yours show the ID ${id}? That node will act as you.`,
   serviceLogs: 'Read its logs',
@@ -235,6 +236,7 @@ const BUTTONS = {
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
     () => request('POST', `nodes/${encode(id)}/confirmation`)),
   remove_node: showNodes,
+  remove_member: () => link('#/members', labels.members),
   // A node that still has a peer is in the group, whatever a finding claims.
   archive_node: ({ status, refresh }) =>
     !(status.node.joined && status.nodes.some(node => !node.me && node.status === 'online'))
@@ -283,6 +285,7 @@ const BUTTONS = {
       <${Field} label=${labels.newPort} name="port" type="number" min="1024" max="65535" required /><//>`,
   show_domains: () => linkUnlessOpen('#/settings/domains', labels.domains),
   check_domain: () => linkUnlessOpen('#/settings/domains', labels.checkDomain),
+  add_alert: showAlerts,
   test_alert: showAlerts,
   test_alert_sender: showAlerts,
   add_alert_sender: showAlerts,
@@ -320,6 +323,7 @@ const SERVICE_BUTTONS = {
   run_backup: showBackups,
   start_backups: showBackups,
   back_up_all: showBackups,
+  back_up_others: showBackups,
   enable_backups: showBackups,
   disable_backups: ({ name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
     () => request('DELETE', `${path}/backup-schedule`)),
