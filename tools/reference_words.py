@@ -289,7 +289,7 @@ VOLUME = {
         "guarantees of volumes."
     ),
     "size": (
-        'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '
+        'The size limit of the volume, such as `"10G"` (G and GiB are 1024³, and GB is 1000³). Default: '
         "a sixth of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
     ),
     "only_grows": (

@@ -36,7 +36,7 @@ from colla.cli.output import (
     format_list,
     format_size,
     format_time,
-    parse_duration,
+    parse_period,
     shorten_id,
 )
 from colla.cli.restore import wait_until_serving
@@ -121,7 +121,7 @@ async def _select_source(
 
 
 def _parse_interval(text: str) -> float:
-    if not BACKUP_INTERVAL_S_MIN <= (interval_s := parse_duration(text)) <= BACKUP_INTERVAL_S_MAX:
+    if not BACKUP_INTERVAL_S_MIN <= (interval_s := parse_period(text)) <= BACKUP_INTERVAL_S_MAX:
         raise ValueError("the interval must be between 1m and 365d")
     return interval_s
 

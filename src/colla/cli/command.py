@@ -38,7 +38,7 @@ from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until, run_command
 from colla.cli.guesses import advise_on_extra_arguments, advise_on_unknown_command, expand_alias
 from colla.cli.help_text import format_help
-from colla.cli.output import CommandOutput, format_stored_on
+from colla.cli.output import CommandOutput, format_stored_on, parse_duration
 from colla.client.client import Client
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.errors import CollaError
@@ -88,12 +88,23 @@ GLOBAL_OPTIONS: dict[str, tuple[object, object]] = {
 ServiceArgument = Annotated[
     str, typer.Argument(metavar="SERVICE", help="The name of the service.", autocompletion=complete_services)
 ]
+
+
+def parse_wait(value: str | float) -> float:
+    """Parse an option that takes seconds or a duration such as `5m`. Raises `typer.BadParameter`."""
+    try:
+        return parse_duration(str(value))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
 ReasonOption = Annotated[str, typer.Option("--reason", help="The reason, which all members can read.")]
 WaitOption = Annotated[
     bool, typer.Option("--wait/--no-wait", help="Wait until the replicas are ready (the default).")
 ]
 TimeoutOption = Annotated[
-    float, typer.Option("--timeout", metavar="SECONDS", min=0.0, help="The maximum time to wait.")
+    float,
+    typer.Option("--timeout", metavar="DURATION", parser=parse_wait, help="The maximum time to wait."),
 ]
 VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show internal details.")]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]

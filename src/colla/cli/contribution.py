@@ -417,10 +417,7 @@ def apply_contribution_options(
             ("memory_bytes", memory_bytes),
             ("disk_bytes", disk_bytes),
             ("environments", _parse_environments(options.environments, result.environments)),
-            (
-                "upload_bytes_per_s",
-                0 if options.upload == NONE else _parse_optional_size(options.upload, "--upload"),
-            ),
+            ("upload_bytes_per_s", parse_option(_parse_upload, options.upload, "--upload")),
             ("share_percent", options.share),
             ("unsandboxed", options.unsandboxed),
             ("root_containers", options.root_containers),
@@ -517,15 +514,20 @@ def _set_agents(base: Contribution, agents: tuple[AgentKind, ...], host: HostRes
     return result
 
 
-def _parse_optional_size(text: str | None, option: str) -> int | None:
-    return None if text is None else parse_option(parse_size, text, option)
+def _parse_upload(text: str | None) -> int | None:
+    if text is None:
+        return None
+    size = text.removesuffix("/s")
+    if size.endswith(("kb", "Kb", "Mb", "Gb", "bit", "bps")):
+        raise ValueError(f"{text!r} looks like bits, but the limit counts bytes; for 8 Mbit/s, write 1MB")
+    return 0 if text == NONE else parse_size(size)
 
 
 def _parse_limit(text: str | None, current_bytes: int, option: str) -> int | None:
     """Parse a size in bytes. With a leading `+`, it is added to `current_bytes`."""
     if text is not None and text.startswith("+"):
         return current_bytes + parse_option(parse_size, text[1:], option)
-    return _parse_optional_size(text, option)
+    return None if text is None else parse_option(parse_size, text, option)
 
 
 def _edit_list(text: str, current: Sequence[str], option: str, known: Sequence[str] = ()) -> str:

@@ -25,6 +25,7 @@ from colla.cli.command import (
     TimeoutOption,
     WaitOption,
     parse_option,
+    parse_wait,
     wait_for_replicas,
 )
 from colla.cli.context import CommandContext, poll_until
@@ -236,7 +237,10 @@ UpgradeOption = Annotated[
 WatchOption = Annotated[
     float,
     typer.Option(
-        "--watch", metavar="SECONDS", min=0.0, help="How long a program must stay up to count as started."
+        "--watch",
+        metavar="DURATION",
+        parser=parse_wait,
+        help="How long a program must stay up to count as started.",
     ),
 ]
 DeployPathArgument = Annotated[

@@ -12,7 +12,7 @@ from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, Inv
 from colla.cli.command import parse_option, report_group_change
 from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext
-from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
+from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_period
 from colla.host.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
 from colla.host.distribution import DOWNLOAD_URL
 from colla.model import finding_kinds as kinds
@@ -75,7 +75,7 @@ async def create_invite(
         colla invite --my-node
         colla invite --role guest --uses 20 --expires 12h
     """
-    expiry_s = parse_option(parse_duration, expires, "--expires")
+    expiry_s = parse_option(parse_period, expires, "--expires")
     if not 0 < expiry_s <= EXPIRY_S_MAX:
         raise typer.BadParameter("the duration must be positive and at most one year", param_hint="--expires")
     if platform not in ("", *BUNDLE_PLATFORMS):

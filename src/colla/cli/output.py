@@ -8,7 +8,6 @@ Control characters in untrusted text are escaped here, in one place, and text is
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import signal
@@ -31,6 +30,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.text import ERROR_LABEL, STYLE_SEQUENCE, escape_controls, escape_json_controls
 from colla.model.text import format_size as format_size
+from colla.model.text import parse_size as parse_size
 from colla.platforms.processes import HANGUP_SIGNAL
 from colla.tasks import start_thread
 
@@ -473,9 +473,18 @@ KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
 TIB = 1 << 40
-SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
-DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)
-DURATION_S = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
+DURATION_PART = re.compile(r"(\d{1,12}(?:\.\d{0,12})?|\.\d{1,12})\s*+([A-Za-z]*+)\s*+")
+DURATION_S = {
+    name: seconds
+    for names, seconds in (
+        ("s sec secs second seconds", 1.0),
+        ("m min mins minute minutes", 60.0),
+        ("h hour hours", 3600.0),
+        ("d day days", 86400.0),
+        ("w week weeks", 604800.0),
+    )
+    for name in names.split()
+}
 SHORT_ID_LENGTH = 10
 ERROR_INDENT = len(ERROR_LABEL)
 
@@ -495,32 +504,28 @@ def format_time(at_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_s))
 
 
-def parse_size(text: str) -> int:
-    """Parse a size such as `10GB`, `512MiB`, `2G` or `0` into bytes. GB is 1000³; GiB and G are 1024³.
-
-    Raises:
-        ValueError: If `text` is not a size.
-    """
-    match = SIZE.fullmatch(text.strip())
-    if match is None:
-        raise ValueError(f"{text!r} is not a valid size; use a value such as 10GB, 512MiB or 0")
-    base = 1000 if (match[3] or "").lower() == "b" else 1024
-    size = float(match[1]) * base ** " kmgt".index((match[2] or " ").lower())
-    if not math.isfinite(size):
-        raise ValueError("the size is too large")
-    return int(size)
-
-
 def parse_duration(text: str) -> float:
-    """Parse a duration such as `90s`, `30m`, `12h`, `7d` or `2w` into seconds.
+    """Parse a duration such as `90s`, `1h30m` or `7d` into seconds. A plain number counts seconds.
 
     Raises:
-        ValueError: If `text` is not a duration.
+        ValueError: If `text` is not a duration, or is ambiguous.
     """
-    match = DURATION.fullmatch(text.strip())
-    if match is None:
-        raise ValueError(f"{text!r} is not a valid duration; use a value such as 30m, 12h or 7d")
-    return float(match[1]) * DURATION_S[(match[2] or "s").lower()]
+    parts = DURATION_PART.findall(text)
+    units = [unit.lower() for _, unit in parts]
+    is_plain = units == [""]
+    if not parts or DURATION_PART.sub("", text.strip()) or not (is_plain or set(units) <= DURATION_S.keys()):
+        raise ValueError(f"{text!r} is not a valid duration; use a value such as 30m, 1h30m or 7d")
+    if "h" not in units and any(unit == "M" for _, unit in parts):
+        raise ValueError(f"{text!r} is ambiguous; write minutes as m, and months in days, such as 30d")
+    return sum(float(number) * DURATION_S[unit.lower() or "s"] for number, unit in parts)
+
+
+def parse_period(text: str) -> float:
+    """Parse like `parse_duration` where nobody thinks in seconds. A plain number raises `ValueError` too."""
+    seconds = parse_duration(text)
+    if not (number := text.strip())[-1].isalpha():
+        raise ValueError(f"{text!r} has no unit; use a value such as {number}h or {number}d")
+    return seconds
 
 
 def parse_pair(text: str) -> tuple[str, str]:

@@ -13,7 +13,7 @@ import typer
 
 from colla.api.dashboard import LoginLinkResponse
 from colla.api.services import ServiceInfo
-from colla.cli.command import ServiceArgument, node_stopped_error, reject_if_removed
+from colla.cli.command import ServiceArgument, node_stopped_error, parse_wait, reject_if_removed
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.ssh_session import SshSession, find_ssh_session, print_forwarding
@@ -241,7 +241,8 @@ async def execute(
         ),
     ] = "",
     timeout: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0.1, max=3600, help="The time limit.")
+        float,
+        typer.Option("--timeout", metavar="DURATION", parser=parse_wait, help="The time limit, at most 1h."),
     ] = 60.0,
     container: Annotated[str, typer.Option("--container", "-c", help="Run in this container.")] = "",
 ) -> None:
@@ -254,6 +255,8 @@ async def execute(
         colla exec shop ls -l
         colla exec shop --node attic status
     """
+    if not 0.1 <= timeout <= 3600:
+        raise typer.BadParameter("the time limit must be between 0.1s and 1h", param_hint="--timeout")
     code: int | None = None
     async with context.open_client() as client:
         if container and (await client.get_service(name)).specification.environment == "process":

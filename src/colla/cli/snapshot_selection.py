@@ -14,7 +14,7 @@ import typer
 from colla.api.snapshots import SnapshotInfo, choose_snapshot_at
 from colla.cli.completion import complete_nodes, complete_restorable_services
 from colla.cli.context import CommandContext
-from colla.cli.output import format_list, format_size, format_time, parse_duration
+from colla.cli.output import format_list, format_size, format_time, parse_period
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -49,9 +49,7 @@ def parse_time(text: str, now_s: float) -> float:
     """
     found = TIME_PATTERN.fullmatch(text)
     if found is None:
-        if text.isdigit():
-            raise ValueError("a number without a unit is not a time")
-        return now_s - parse_duration(text.removesuffix(" ago"))
+        return now_s - parse_period(text.removesuffix(" ago"))
     day, hour, minute, second = found.groups()
     now = datetime.fromtimestamp(now_s)
     calendar_date = (

@@ -16,7 +16,7 @@ from colla.cli.output import (
     format_qr_code,
     format_stored_on,
     format_time,
-    parse_duration,
+    parse_period,
     shorten_id,
 )
 from colla.client.client import Client
@@ -91,7 +91,7 @@ async def create_token(
         colla token create grandma photos calendar --expires 2w
         colla token create my-phone --operate anna.example
     """
-    ttl_s = None if expires is None else parse_option(parse_duration, expires, "--expires")
+    ttl_s = None if expires is None else parse_option(parse_period, expires, "--expires")
     dashboard = dashboard or bool(operator_domain)
     request = TokenCreateRequest(
         name, tuple(services or ()), ttl_s, personal or dashboard, operator_domain, dashboard

@@ -38,7 +38,7 @@ from colla.api.paths import (
 from colla.api.protocol import ApiError
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
 from colla.cli.bigger_disk import check_disk_contribution, offer_disk_space
-from colla.cli.command import identify_node, wait_for_exit
+from colla.cli.command import identify_node, parse_wait, wait_for_exit
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import (
     InitialOptions,
@@ -121,9 +121,9 @@ JoinTimeoutOption = Annotated[
     float | None,
     typer.Option(
         "--timeout",
-        metavar="SECONDS",
-        min=1.0,
-        help="The maximum time to wait. Default: 600, or 120 with a recovery file.",
+        metavar="DURATION",
+        parser=parse_wait,
+        help="The maximum time to wait. Default: 10m, or 2m with a recovery file.",
     ),
 ]
 LanOption = Annotated[

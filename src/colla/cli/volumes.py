@@ -231,8 +231,8 @@ async def _scale_volume(context: CommandContext, name: str, replicas: int, yes: 
 async def _resize_volume(context: CommandContext, name: str, size: str) -> None:
     try:
         size_bytes = parse_size(size)
-    except ValueError:
-        raise CollaError("bad_usage", f"{size!r} is not a valid size.", "Use a size such as 200G.") from None
+    except ValueError as error:
+        raise CollaError("bad_usage", f"The size was not changed: {error}.", "Correct --size.") from None
     async with context.open_client() as client:
         outcome = await client.resize_volume(name, size_bytes)
     context.out.warn(*outcome.findings)

@@ -1,15 +1,19 @@
-"""Escapes and restricts untrusted text, formats numbers, and defines the markers in a message."""
+"""Escapes and restricts untrusted text, formats and parses numbers, and defines the markers in a message."""
 
 from __future__ import annotations
 
 import math
 import re
+from decimal import Decimal
 
 ELSEWHERE = "\N{NO-BREAK SPACE}"
 """Replaces the space after a suggested command that is for another computer. The CLI then adds no --home."""
 ERROR_LABEL = "colla: "
 """Starts the first line of a fatal error on stderr."""
 SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+PLAIN_BYTES_MIN = 1_000_000
+"""Where a file may give a size in bytes, a smaller number was meant in another unit, and is refused."""
+_SIZE = re.compile(r"(\d{1,18}(?:\.\d{0,18})?|\.\d{1,18})\s*+(?:([kmgt])(i?))?(b?)", re.IGNORECASE)
 
 # Control characters (C0, DEL, C1), line and paragraph separators, and bidirectional text controls.
 UNSAFE_CHARACTERS = re.compile(
@@ -58,6 +62,22 @@ def format_size(size_bytes: float) -> str:
     if unit == "B":
         return f"{value:.0f} B"
     return f"{format_number(max(value, 1.0), 3)} {unit}"
+
+
+def parse_size(text: str) -> int:
+    """Parse a size such as `10GB`, `512Mi`, `2G` or `0` into bytes. GB is 1000³; GiB, Gi and G are 1024³.
+
+    Raises:
+        ValueError: If `text` is not a size, or has no unit and is not 0.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
+        raise ValueError(f"{text!r} is not a valid size; use a value such as 10GB, 512MiB or 0")
+    number, prefix, binary, byte = match.groups("")
+    if float(number) and not (prefix or byte):
+        raise ValueError(f"{text!r} has no unit; use a value such as {number}MiB or {number}GB")
+    base = 1000 if byte and not binary else 1024
+    return int(Decimal(number) * base ** " kmgt".index(prefix.lower() or " "))
 
 
 def format_size_argument(size_bytes: int) -> str:

@@ -97,6 +97,7 @@ from colla.project.volumes import (
     VolumeSettings,
     apply_volume_options,
     build_volume_spec,
+    keep_deployed_size,
     suggest_volume,
 )
 from colla.project.wheels import (
@@ -516,6 +517,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     """The `Specification.image_digests` of the service's current version."""
     upgrade: bool = False
     """Whether to replace those images with the ones to which their names point now."""
+    deployed_volume_bytes: int = 0
+    """The size limit of the service's volume, or 0 if it has none yet."""
     no_copy: tuple[str, ...] = ()
     """The names of the `LocalData` that stay out of the volume."""
 
@@ -698,6 +701,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     volume_settings = apply_volume_options(
         settings.volume, options.volume_paths, options.consistency, options.replicas
     )
+    volume_settings = keep_deployed_size(volume_settings, options.deployed_volume_bytes)
     has_volume = (
         volume_settings.directories
         or settings.volume

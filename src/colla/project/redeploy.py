@@ -18,6 +18,7 @@ from colla.model.service_settings import (
     FILES,
     SECRET_PREFIX,
     VOLUME_PATHS,
+    VOLUME_SIZE,
     list_settings,
 )
 from colla.project.compose.context import ComposeInputs
@@ -47,7 +48,7 @@ class DeployedService(Protocol):
 def recall_options(options: DeployOptions, service: DeployedService, paths: list[str]) -> DeployOptions:
     """Return `options` with the service's values for those of `paths` that it neither gives nor unsets.
 
-    The result also has the digests of the service's images.
+    The result also has the digests of the service's images, and the size of its volume.
     """
     have = list_settings(service.specification)
     given = options.list_flags()
@@ -57,7 +58,12 @@ def recall_options(options: DeployOptions, service: DeployedService, paths: list
     updated = replace(options, **values, env=env | options.env)
     added = [flag for flag in updated.list_flags() if flag not in given]
     digests = service.specification.image_digests or {}
-    return replace(updated, recalled=(*options.recalled, *added), deployed_digests=digests)
+    return replace(
+        updated,
+        recalled=(*options.recalled, *added),
+        deployed_digests=digests,
+        deployed_volume_bytes=have.get(VOLUME_SIZE, 0),
+    )
 
 
 def recall_directory_options(path: Path, options: DeployOptions, service: DeployedService) -> DeployOptions:

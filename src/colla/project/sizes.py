@@ -1,4 +1,4 @@
-"""Sizes as colla.toml and Compose files write them."""
+"""Sizes as Compose files write them, and as colla.toml did before 0.3.0."""
 
 from __future__ import annotations
 

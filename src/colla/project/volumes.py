@@ -6,6 +6,7 @@ directory (`instance`, or `.` for all of it), or in the program's home directory
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 import shlex
 from collections.abc import Sequence
@@ -17,7 +18,8 @@ import msgspec
 from colla.model.errors import CollaError
 from colla.model.service import HOME_DIRECTORY, Specification, VolumeReads, VolumeSpec, is_covered
 from colla.model.service_settings import DEFAULT_READS
-from colla.project.sizes import parse_size
+from colla.model.text import PLAIN_BYTES_MIN, parse_size
+from colla.project import sizes
 
 APP_DIRECTORY = "/app"
 """The path at which a program that is deployed from a directory sees its own files."""
@@ -188,12 +190,6 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
             raise CollaError(
                 "bad_volume", f"{directory} is a file, but a volume path must be a directory.", hint
             )
-    max_size_bytes = (
-        DEFAULT_VOLUME.max_size_bytes if settings.size is None else parse_size(str(settings.size))
-    )
-    if not max_size_bytes:
-        hint = 'Write a positive number with a unit, for example: size = "10G"'
-        raise CollaError("bad_volume", f"The volume size {settings.size!r} is not valid.", hint)
     named = list(
         dict.fromkeys(resolve_volume_path(directory, environment) for directory in settings.directories)
     )
@@ -202,7 +198,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "consistency": settings.consistency or DEFAULT_VOLUME.consistency,
         "replicas": DEFAULT_VOLUME.replicas if settings.replicas is None else settings.replicas,
         "exclude": [posixpath.normpath(path) for path in settings.exclude],
-        "max_size_bytes": max_size_bytes,
+        "max_size_bytes": _read_size(settings.size),
         "reads": settings.reads,
         "min_replicas": settings.min_replicas,
         "spread": settings.spread,
@@ -213,6 +209,25 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
     except msgspec.ValidationError as error:
         hint = "Specify 1 to 16 directories (using letters, digits and . _ - + @) and 1 to 7 volume replicas."
         raise CollaError("bad_volume", f"The volume settings are invalid: {error}.", hint) from None
+
+
+def _read_size(size: str | int | None) -> int:
+    if size is None:
+        return DEFAULT_VOLUME.max_size_bytes
+    if isinstance(size, int) and size >= PLAIN_BYTES_MIN:
+        return size
+    with contextlib.suppress(ValueError):
+        if size_bytes := parse_size(str(size)):
+            return size_bytes
+    hint = 'Write a positive number with a unit, for example: size = "10G"'
+    raise CollaError("bad_volume", f"The volume size {size!r} is not valid, or has no unit.", hint)
+
+
+def keep_deployed_size(settings: VolumeSettings, deployed_bytes: int) -> VolumeSettings:
+    """Return `settings` with the volume's current size if 0.2.0 read that from them. It took GB for GiB."""
+    if deployed_bytes and sizes.parse_size(str(settings.size)) == deployed_bytes:
+        return msgspec.structs.replace(settings, size=f"{deployed_bytes}B")
+    return settings
 
 
 def resolve_volume_path(directory: str, environment: str) -> str:

@@ -18,7 +18,7 @@ from colla.model.text import escape_controls, escape_json_controls, format_numbe
         ("512MiB", 512 << 20),
         ("2G", 2 << 30),
         ("1.5 kb", 1500),
-        ("7", 7),
+        ("7B", 7),
         ("1T", 1 << 40),
     ],
 )

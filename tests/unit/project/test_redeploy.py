@@ -164,6 +164,7 @@ def test_every_option_names_a_setting() -> None:
     others = set(DeployOptions.__struct_fields__) - set(OPTION_SETTINGS)
     assert others == {
         "deployed_digests",
+        "deployed_volume_bytes",
         "upgrade",
         "name",
         "activate",

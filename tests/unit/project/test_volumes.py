@@ -67,7 +67,9 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
         plan.with_image_volumes(())
 
 
-@pytest.mark.parametrize(("size", "expected"), [('"10G"', 10 << 30), ('"1.5 MiB"', 3 << 19), ("4096", 4096)])
+@pytest.mark.parametrize(
+    ("size", "expected"), [('"10G"', 10 << 30), ('"1.5 MiB"', 3 << 19), ("4096000", 4096000)]
+)
 def test_the_volume_size_may_have_a_unit(tmp_path: Path, size: str, expected: int) -> None:
     plan = planned(tmp_path, f"volume.size = {size}", DeployOptions())
     assert plan.specification.volume == VolumeSpec(max_size_bytes=expected, reads="committed")

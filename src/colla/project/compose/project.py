@@ -57,6 +57,7 @@ from colla.model.service import (
 )
 from colla.model.service_ports import is_for_audience, list_extra_ports
 from colla.model.service_settings import DEFAULT_READS, ENV_PREFIX
+from colla.model.text import PLAIN_BYTES_MIN
 from colla.model.volume_layout import volume_name
 from colla.project import engine
 from colla.project.compose.bind_directories import has_entries, is_scratch_file
@@ -397,13 +398,13 @@ class _ProjectReader:
         requested = self.inputs.options
         extension = self.extension
         volume_replicas = requested.replicas or parse_int(extension.get("volume.replicas"))
-        bytes_max = parse_size_bytes(extension.get("volume.size"))
+        bytes_max = self._read_size("volume.size")
         return VolumeSettings(
             VOLUMES,
             requested.consistency or as_text(extension.get("volume.consistency")),
             volume_replicas or None,
             (*self.inputs.exclude, *as_texts(extension.get("volume.exclude"))),
-            bytes_max or None,
+            f"{bytes_max}B" if bytes_max else None,
             as_text(extension.get("volume.reads")) or DEFAULT_READS,
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
@@ -585,6 +586,14 @@ class _ProjectReader:
             seconds = self._read_seconds("request_timeout_s", 0.0)
         return check_request_timeout(seconds)
 
+    def _read_size(self, key: str) -> int:
+        text = as_text(self.extension.get(key)).strip()
+        size_bytes = parse_size_bytes(text)
+        if 0 < size_bytes < PLAIN_BYTES_MIN and text[-1].isdigit():
+            message = f"{text} has no unit; write it like {text}M or {text}G"
+            self.compose_context.add_error(f"{EXTENSION_KEY}.{key}", message)
+        return size_bytes
+
     def _read_seconds(self, key: str, default_s: float) -> float:
         text = as_text(self.extension.get(key))
         return parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0) if text else default_s
@@ -615,7 +624,7 @@ class _ProjectReader:
         elif memory // 2 <= inputs.max_node_memory_bytes < memory:
             # Limits are worst cases, and the containers rarely all reach them at once.
             memory = inputs.max_node_memory_bytes
-        limit_bytes = inputs.options.memory_bytes or parse_size_bytes(self.extension.get("memory"))
+        limit_bytes = inputs.options.memory_bytes or self._read_size("memory")
         return ResourceLimits(
             memory_bytes=limit_bytes or memory,
             burstable=not limit_bytes,
