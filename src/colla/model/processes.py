@@ -22,26 +22,75 @@ JOB_LOG_PREFIX: Final = "job."
 """Precedes a job's name in the label of its log lines."""
 RESERVED_WORKER_NAMES: Final = (WEB, "release", RUN_LOG_LABEL)
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
+_SHELL_PART: Final = re.compile(
+    r"""(?P<quoted>\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|\$\{[^{}]*+\})|(?<![^\s;&|])(?<!\\ )#[^\n]*+""", re.DOTALL
+)
+"""Matches what a shell takes as part of one word, or a comment."""
+_COMPOUND: Final = re.compile(r"<<|\(|(?:^|[;&|\n])[ \t]*+(?:if|for|while|until|case|\{)\s")
+_COMMAND_LINE: Final = re.compile(r"(?:(?:&&|\|)\s*+|[^\n])++")
+"""Matches a line, together with the following ones if it ends with an operator."""
 NAME_HINT: Final = "Use up to 32 letters, digits, hyphens and underscores, starting with a letter or digit."
 
 
 def split_command(line: str) -> tuple[str, ...]:
     """Split a command line into arguments, or wrap it in `/bin/sh -c` if it uses shell syntax.
 
+    As in a shell, a word that starts with `#` begins a comment. Several lines run one after the other, and
+    the first one that fails ends the command.
+
     Raises:
-        CollaError: `bad_command` if a quote is not closed.
+        CollaError: `bad_command` if a quote is not closed, or if it is unclear where a command ends.
     """
-    line = line.strip()
+    line = line.replace("\r\n", "\n").strip()
+    commands = _split_lines(line)
+    if commands is None:
+        return ("/bin/sh", "-c", f"set -e\n{line}") if "\n" in line else _wrap_in_shell(line)
+    if len(commands) > 1:
+        return ("/bin/sh", "-c", " ".join(["set -e;", *map(_end_command, commands[:-1]), commands[-1]]))
+    line = "".join(commands)
     if NEEDS_SHELL.search(line):
-        # For a single command, `exec` makes the program receive signals instead of the shell.
-        single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
-        return ("/bin/sh", "-c", f"exec {line}" if single else line)
+        return _wrap_in_shell(line)
     try:
         return tuple(shlex.split(line))
     except ValueError as error:
         raise CollaError(
             "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
         ) from None
+
+
+def _wrap_in_shell(line: str) -> tuple[str, ...]:
+    # For a single command, `exec` makes the program receive signals instead of the shell.
+    single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
+    return ("/bin/sh", "-c", f"exec {line}" if single else line)
+
+
+def _hide_quoted(text: str) -> str:
+    return _SHELL_PART.sub(lambda part: "_" * len(part[0]) if part["quoted"] else part[0], text)
+
+
+def _split_lines(text: str) -> list[str] | None:
+    """Return the commands on the lines of `text` without comments, or None if only a shell can tell them."""
+    text = _SHELL_PART.sub(lambda part: part["quoted"] or "", text)
+    syntax = _hide_quoted(text)
+    if _COMPOUND.search(syntax) or "$(" in text or "`" in text:
+        return None
+    lines = [text[line.start() : line.end()].strip() for line in _COMMAND_LINE.finditer(syntax)]
+    lines = [line for line in lines if line]
+    options = [line for line in lines[1:] if line.startswith("-")]
+    if len(options) == len(lines) - 1:
+        return [" ".join(lines)]
+    if options:
+        message = f"It is unclear to which command the line {options[0]!r} belongs."
+        raise CollaError("bad_command", message, "To continue a command, end its line with a backslash.")
+    return lines
+
+
+def _end_command(command: str) -> str:
+    """Return `command` with a separator. `set -e` alone would go on after `a && b` if `a` fails."""
+    syntax = _hide_quoted(command)
+    if syntax.endswith(("&", ";")):
+        return command
+    return f"{command} || exit;" if "&&" in syntax else f"{command};"
 
 
 def get_main_worker(specification: Specification) -> str:

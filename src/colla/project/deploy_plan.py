@@ -27,7 +27,7 @@ import msgspec
 from colla.api.services import DISCARD_GRANT, NARROW_GRANT, OLD_NODES_GRANT, ONE_COPY_GRANT, DeployRequest
 from colla.api.volumes import InitialImportSource
 from colla.files.source_files import read_head, resolve_inside, walk
-from colla.files.text_files import parse_toml, read_text_file
+from colla.files.text_files import read_text_file
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER
@@ -58,6 +58,7 @@ from colla.model.service import (
     check_secret_names,
 )
 from colla.model.service_settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
+from colla.model.text import PLAIN_BYTES_MIN
 from colla.platforms import quote_argument
 from colla.project.build import blank_denied_files, copy_project_files, run_build
 from colla.project.compose import COMPOSE_NAMES
@@ -90,6 +91,7 @@ from colla.project.service_platforms import (
     list_missing_pythons,
 )
 from colla.project.staging import open_staging_directory
+from colla.project.toml_tables import check_misplaced, parse_settings, warn_about_misplaced
 from colla.project.unmet_requests import list_unmet_requests
 from colla.project.volumes import (
     APP_DIRECTORY,
@@ -145,8 +147,9 @@ def scan_directory(directory: Path) -> DirectoryContent:
     """Scan a directory that is about to be deployed, and summarize its files.
 
     Raises:
-        CollaError: `directory_missing`, `not_a_directory`, `unreadable`, or `link_refused` if a file that
-            says how to run the project is a link to the outside.
+        CollaError: `directory_missing`, `not_a_directory`, `unreadable`, `bad_colla_toml` or `bad_procfile`
+            for a misspelled name, or `link_refused` if a file that says how to run the project is a link to
+            the outside.
     """
     if not os.path.lexists(directory):
         raise CollaError("directory_missing", f"The directory {directory} does not exist.", "Check its path.")
@@ -181,10 +184,20 @@ def scan_directory(directory: Path) -> DirectoryContent:
             databases.append(path)
     for name in (SETTINGS_NAME, *DOCKERFILE_NAMES):
         resolve_inside(directory, name)
+    _check_spelling(directory, top_level)
     installed = any(path.endswith(".dist-info") for path in top_level)
     return DirectoryContent(
         frozenset(top_level), frozenset(second_level), tuple(databases), tuple(private), installed, files > 0
     )
+
+
+def _check_spelling(directory: Path, top_level: Sequence[str]) -> None:
+    """Refuse a project whose settings would be ignored. Notepad appends `.txt`, which Explorer hides."""
+    for wanted, code in ((SETTINGS_NAME, "bad_colla_toml"), ("Procfile", "bad_procfile")):
+        for name in () if wanted in top_level else top_level:
+            if name.lower().removesuffix(".txt") == wanted.lower():
+                message = f"{directory / name} would have no effect, because its name is not {wanted}."
+                raise CollaError(code, message, f"Rename it to {wanted}, or to something unlike that.")
 
 
 def list_databases(directory: Path) -> list[str]:
@@ -434,7 +447,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     release: str | tuple[str, ...] | None = None
     release_timeout_s: Annotated[float, msgspec.Meta(ge=1.0, le=RELEASE_TIMEOUT_S_MAX)] = RELEASE_TIMEOUT_S
     replicas: int | None = None
-    env: dict[str, str | int | float | bool] = {}
+    env: dict[str, str] = {}
     uses: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     protocol: Literal["http", "tcp"] = "http"
@@ -711,7 +724,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         name=check_name("service", options.name or settings.name or _require_derived_name(path)),
         environment=environment,
         command=command,
-        env={key: _format_env_value(value) for key, value in settings.env.items()} | options.env,
+        env=settings.env | options.env,
         uses=_check_uses(settings.uses),
         raw_tcp=settings.protocol == "tcp",
         socket_activation=settings.socket_activation,
@@ -919,6 +932,7 @@ def _complete_plan(
         specification = replace(specification, base_url=f"http://{specification.name}.localhost")
     sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
     warnings = [] if sources_stay_local else list(_find_warnings(content, specification))
+    warnings += warn_about_misplaced(toml, CollaTomlSettings.__struct_fields__)
     if recipe is IMAGE_RECIPE:
         warnings += _warn_about_unused_files(path, content, settings)
     procfile = read_procfile(path / "Procfile") if program else {}
@@ -1032,18 +1046,25 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _read_toml(directory: Path) -> dict[str, Any]:
-    return parse_toml(read_text_file(directory / SETTINGS_NAME))
+    return parse_settings(read_text_file(directory / SETTINGS_NAME))
 
 
 def _read_settings(directory: Path) -> CollaTomlSettings:
     path = directory / SETTINGS_NAME
+    text = read_text_file(path)
     try:
-        return msgspec.convert(_read_toml(directory), CollaTomlSettings)
+        table = parse_settings(text)
+        check_misplaced(path, text, table, CollaTomlSettings.__struct_fields__)
+        settings = msgspec.convert(table, CollaTomlSettings)
     except (ValueError, msgspec.ValidationError) as error:
         from colla.project.file_diagnosis import suggest_toml_fix
 
         hint = suggest_toml_fix(str(error), CollaTomlSettings)
         raise CollaError("bad_colla_toml", f"{path} is invalid: {error}.", hint) from None
+    if 0 < settings.limits.memory_bytes < PLAIN_BYTES_MIN:
+        message = f"`limits.memory_bytes` in {path} is only {settings.limits.memory_bytes} bytes."
+        raise CollaError("bad_colla_toml", message, "For 512 MiB, write 536870912.")
+    return settings
 
 
 def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[str, ...]:
@@ -1296,7 +1317,3 @@ def _require_derived_name(path: Path) -> str:
 def to_dns_label(text: str) -> str:
     """Convert `text` to a valid DNS label. The result is empty if the text has no ASCII letters or digits."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:NAME_CHARACTERS_MAX].strip("-")
-
-
-def _format_env_value(value: str | int | float | bool) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
