@@ -374,12 +374,18 @@ async def _deploy_source(
         path = source.path
         grants = (*options.grants, *source.grants)
         options = msgspec.structs.replace(options, pulled_image=source.image, grants=grants)
-        await deploy_with_grants(
-            context,
-            source.project,
-            options,
-            lambda granted: _deploy_path(context, path, granted, values, wait_s, watch_s),
-        )
+        try:
+            await deploy_with_grants(
+                context,
+                source.project,
+                options,
+                lambda granted: _deploy_path(context, path, granted, values, wait_s, watch_s),
+            )
+        except CollaError as error:
+            former = error.details[0].name if error.code == "bad_name" and error.details else ""
+            if former and await _find_deployed(context, former):
+                error.hint += f" To update the existing service {former} instead, pass --name {former}."
+            raise
 
 
 def _parse_request_timeout(text: str) -> float | None:
@@ -395,14 +401,18 @@ async def _deploy_path(
     watch_s: float,
 ) -> None:
     from colla.project.compose import find_compose
-    from colla.project.deploy_plan import derive_name, read_service_name
+    from colla.project.deploy_plan import SETTINGS_NAME, derive_name, read_service_name
     from colla.project.grants import request_linked_project, request_name, require_grants
     from colla.project.redeploy import plan_redeploy, recall_directory_options
 
     require_grants("", request_linked_project(path, options.grants), options.grants)
     file = find_compose(path)
     is_project = file != path and os.path.lexists(path)  # noqa: ASYNC240 - nothing else runs on the loop
-    before = await _find_deployed(context, read_service_name(path, options)) if is_project else None
+    # A Compose file may supply the name that its directory cannot.
+    is_named = not file or options.name or derive_name(path) or os.path.lexists(path / SETTINGS_NAME)  # noqa: ASYNC240
+    before = (
+        await _find_deployed(context, read_service_name(path, options)) if is_project and is_named else None
+    )
     chosen = recall_directory_options(path, options, before) if before else options
     overrides_compose = chosen.command or chosen.environment not in (None, "container")
     if file and (file == path or not overrides_compose):

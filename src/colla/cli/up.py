@@ -10,7 +10,6 @@ import asyncio
 import enum
 import getpass
 import os
-import re
 import shutil
 import socket
 import subprocess
@@ -58,6 +57,7 @@ from colla.client.client import Client
 from colla.host import service_units
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
+from colla.model.ids import loses_letters, to_dns_label
 from colla.platforms.files import lock_directory
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import TERMINAL_PATH, replace_process, start_detached
@@ -775,9 +775,11 @@ def _choose_member_name(context: CommandContext, *, may_ask: bool) -> str:
 
 def ask_member_name(context: CommandContext, question: str, default: str) -> str:
     """Ask `question` until the answer can be made a valid name, and return that."""
-    while not (answer := make_valid_name(context.out.ask_text(question, default), "")):
+    while True:
+        answer = _remove_accents(context.out.ask_text(question, default))
+        if to_dns_label(answer) and not loses_letters(answer):
+            return to_dns_label(answer)
         context.out.note("A name consists of the letters a to z, digits and hyphens.")
-    return answer
 
 
 def _get_default_node_name() -> str:
@@ -786,10 +788,11 @@ def _get_default_node_name() -> str:
 
 def make_valid_name(text: str, fallback: str) -> str:
     """Convert `text` to a valid name (a DNS label), or return `fallback` if no character is usable."""
-    plain = "".join(
-        character for character in unicodedata.normalize("NFKD", text) if not unicodedata.combining(character)
-    )
-    return re.sub(r"[^a-z0-9]+", "-", plain.lower()).strip("-")[:63].strip("-") or fallback
+    return to_dns_label(_remove_accents(text)) or fallback
+
+
+def _remove_accents(text: str) -> str:
+    return "".join(part for part in unicodedata.normalize("NFKD", text) if not unicodedata.combining(part))
 
 
 async def autostart(

@@ -8,6 +8,7 @@ directly.
 from __future__ import annotations
 
 import re
+import unicodedata
 from random import Random
 from typing import NewType
 
@@ -38,6 +39,7 @@ KEY = Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)
 RANDOM_ID = Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)
 """Constrains a field to the length of a random id."""
 SHORT_HEX = 10
+NAME_CHARACTERS_MAX = 63
 NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
@@ -76,6 +78,21 @@ def parse_hex(text: str, length: int, what: str) -> bytes:
 def is_valid_name(name: str) -> bool:
     """Return whether `name` is a valid group, member, node or service name: a DNS label without `--`."""
     return NAME_PATTERN.fullmatch(name) is not None and "--" not in name
+
+
+def to_dns_label(text: str) -> str:
+    """Convert `text` to a valid DNS label. The result is empty if the text has no ASCII letters or digits."""
+    return _join_words(text)[:NAME_CHARACTERS_MAX].strip("-")
+
+
+def loses_letters(text: str) -> bool:
+    """Return whether `to_dns_label` drops more than spaces and punctuation."""
+    kinds = (unicodedata.category(character)[0] for character in text if not character.isascii())
+    return any(kind not in "PZ" for kind in kinds) or len(_join_words(text)) > NAME_CHARACTERS_MAX
+
+
+def _join_words(text: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
 
 
 def check_name(what: str, name: str) -> str:

@@ -40,11 +40,12 @@ from colla.files.text_files import decode_text
 from colla.http.destinations import is_internal_host
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
+from colla.model.ids import to_dns_label
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
 from colla.platforms.files import lock_directory
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import read_compose
-from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
+from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions
 from colla.project.limited_call import call_with_limits
 from colla.project.recommended_apps import (
     HOME_NETWORK_APPS,

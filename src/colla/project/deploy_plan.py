@@ -84,6 +84,7 @@ from colla.project.php_router import (
 )
 from colla.project.required_runtimes import check_runtimes, find_required_runtimes
 from colla.project.review import HOSTING_CONFIGURATION, ProjectReview, review_project
+from colla.project.service_names import require_name, suggest_name
 from colla.project.service_platforms import (
     FilePlatforms,
     find_image_platforms,
@@ -394,7 +395,6 @@ COMPILE_COMMANDS = {
     "Cargo.toml": "cargo install --path . --root out",
 }
 BUILD_OUTPUT_DIRECTORIES = ("dist", "public", "_site", "site", "build", "out", "html", "www")
-NAME_CHARACTERS_MAX = 63
 SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
 """The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
 DEFAULT_RECIPE = RunRecipe("", "")
@@ -675,14 +675,20 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
 
 def derive_name(path: Path) -> str:
-    """Return the service name that a path suggests, or "" if it has no valid characters."""
-    return to_dns_label(path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name)
+    """Return the service name that a path suggests, or "" if it suggests none."""
+    return suggest_name(_get_title(path))
+
+
+def _get_title(path: Path) -> str:
+    return path.resolve().name.partition(".")[0] if path.is_file() else path.resolve().name
 
 
 def read_service_name(path: Path, options: DeployOptions) -> str:
     """Return the name that `plan_deploy` would give the service. Raises `CollaError` like `plan_deploy`."""
     has_settings = not options.name and os.path.lexists(path / SETTINGS_NAME)
-    return options.name or (_read_settings(path).name if has_settings else "") or _require_derived_name(path)
+    return (
+        options.name or (_read_settings(path).name if has_settings else "") or require_name(_get_title(path))
+    )
 
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
@@ -721,7 +727,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         or (volume_settings.consistency and environment != CONTAINER)
     )
     specification = Specification(
-        name=check_name("service", options.name or settings.name or _require_derived_name(path)),
+        name=check_name("service", options.name or settings.name or require_name(_get_title(path))),
         environment=environment,
         command=command,
         env=settings.env | options.env,
@@ -1240,7 +1246,7 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
         return CollaError("not_recognized", f"{path} is a Compose project.", hint)
     for name in sorted(COMPILE_COMMANDS.keys() & content.top_level):
         hint = (
-            f"Run `{COMPILE_COMMANDS[name]}`, then: colla deploy out --name {_require_derived_name(path)} "
+            f"Run `{COMPILE_COMMANDS[name]}`, then: colla deploy out --name {derive_name(path) or 'NAME'} "
             "--command 'bin/*'"
         )
         return CollaError("not_recognized", f"{path} is a program that has to be compiled ({name}).", hint)
@@ -1303,17 +1309,3 @@ def warn_about_private(private: tuple[str, ...]) -> Iterator[str]:
 def _format_names(names: tuple[str, ...], shown: int = 3) -> str:
     more = f" and {len(names) - shown} more" if len(names) > shown else ""
     return ", ".join(names[:shown]) + more
-
-
-def _require_derived_name(path: Path) -> str:
-    """Derive a service name from a path. Raises `CollaError` (`bad_name`) if no valid characters remain."""
-    if not (name := derive_name(path)):
-        raise CollaError(
-            "bad_name", f"A service name cannot be derived from {path}.", "Pass one with --name."
-        )
-    return name
-
-
-def to_dns_label(text: str) -> str:
-    """Convert `text` to a valid DNS label. The result is empty if the text has no ASCII letters or digits."""
-    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:NAME_CHARACTERS_MAX].strip("-")

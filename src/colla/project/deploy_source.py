@@ -27,10 +27,10 @@ from urllib.parse import unquote, urlsplit
 
 from colla.files.source_files import read_head, resolve_inside
 from colla.model.errors import CollaError
-from colla.model.ids import digest
+from colla.model.ids import digest, loses_letters, to_dns_label
 from colla.model.manifest import FILE_BYTES_MAX
 from colla.model.text import SSH_LOGIN, SSH_PORT
-from colla.project.deploy_plan import ENTRIES_MAX, to_dns_label
+from colla.project.deploy_plan import ENTRIES_MAX
 from colla.project.staging import open_staging_directory
 
 TEMPORARY_PREFIX: Final = "colla-source-"
@@ -190,7 +190,9 @@ def _open_remote(
 ) -> Iterator[DeploySource]:
     origin = address.url if address else image
     last = re.split("[/:]", origin.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
-    name = to_dns_label(last if address else image.partition("@")[0].rpartition("/")[2].partition(":")[0])
+    title = last if address else image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+    # The plan takes the service's name from the directory, and asks for one if that would lose letters.
+    name = title.replace("\\", "-") if loses_letters(title) else to_dns_label(title)
     project = Path("/", digest(f"{origin}\0{address.directory if address else ''}".encode()).hex())
     with open_staging_directory(TEMPORARY_PREFIX) as temporary:
         root = temporary.resolve() / "files" / (name or "app")

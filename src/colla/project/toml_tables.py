@@ -38,7 +38,7 @@ def parse_settings(text: str) -> dict[str, Any]:
 
 
 def check_misplaced(path: Path, text: str, table: dict[str, Any], settings: Collection[str]) -> None:
-    """Raise `bad_colla_toml` for one of `settings` in a section, if it guards access or cannot be an entry."""
+    """Raise `bad_colla_toml` for one of `settings` in a section, if it guards access or is no text."""
     for section, key, value in _list_entries(table):
         is_entry = isinstance(value, str) or (section == "workers" and isinstance(value, list))
         if key in ACCESS_SETTINGS or (key in settings and not is_entry):

@@ -212,7 +212,7 @@ def test_join_asks_on_the_terminal_although_the_token_is_piped_in(
     keys, terminal = pty.openpty()
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
-        typing.write("漢\nJosé Luis\n\n".encode())
+        typing.write("漢\nАнна 2\nJosé Luis\n\n".encode())
         assert colla("join", "--no-autostart", input=join_token(time.time() + 99)).exit_code == 0
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert settings["member_name"] == "jose-luis" and "egress" not in settings["contribution"]

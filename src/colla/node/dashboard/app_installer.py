@@ -45,10 +45,11 @@ from colla.project.app_upgrades import AppUpgrade, AppUpgradeFinder, compare_app
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, find_max_container_memory, read_compose
 from colla.project.deploy_pipeline import DeployDestination, deploy_project
-from colla.project.deploy_plan import DeployOptions, DeployPlan, to_dns_label
+from colla.project.deploy_plan import DeployOptions, DeployPlan
 from colla.project.grants import CONFIRMABLE_ERRORS, is_confirmation
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
+from colla.project.service_names import read_form_name
 from colla.project.service_platforms import list_group_platforms
 from colla.project.staging import stage_in
 from colla.project.starter_apps import generate_secrets, plan_starter_app
@@ -94,7 +95,7 @@ def deploy_options_from(body: DashboardDeployRequest) -> DeployOptions:
     empty name and an unchecked Internet box are left unset, so that the defaults apply.
     """
     return DeployOptions(
-        name=to_dns_label(body.name) or None,
+        name=read_form_name(body.name),
         env=body.values,
         internet=body.internet or None,
         memory_bytes=body.memory_bytes,

@@ -23,10 +23,10 @@ from colla.project.deploy_plan import (
     DeployOptions,
     DeployPlan,
     read_service_name,
-    to_dns_label,
 )
 from colla.project.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.project.redeploy import DeployedService, plan_redeploy
+from colla.project.service_names import read_form_name
 
 DEFAULT_SERVICE_NAME: Final = "files"
 """The service name for loose files that are not in a directory."""
@@ -75,11 +75,11 @@ def plan_upload(
 
     entries = sorted(directory.iterdir())
     root = entries[0] if len(entries) == 1 else directory
-    options = DeployOptions(name=to_dns_label(name) or None)
+    options = DeployOptions(name=read_form_name(name))
     if root.is_file():
         if root.name.lower().endswith(IMAGE_SUFFIXES):
             return plan_path(root, options)
-        options = DeployOptions(name=options.name or to_dns_label(root.stem))
+        options = DeployOptions(name=options.name or read_form_name(root.stem))
         root = directory
     if root is directory:
         options = DeployOptions(name=options.name or DEFAULT_SERVICE_NAME)
@@ -103,7 +103,7 @@ def plan_upload(
         (root / name for name in BUILD_OUTPUT_DIRECTORIES if (root / name / "index.html").is_file()), None
     )
     if built is not None:
-        return plan_path(built, DeployOptions(name=options.name or to_dns_label(root.name)))
+        return plan_path(built, DeployOptions(name=options.name or read_form_name(root.name)))
     pages = [path for path in sorted(root.glob("*.htm*")) if path.is_file()]
     if len(pages) == 1:
         pages[0].rename(root / "index.html")

@@ -42,9 +42,6 @@ from colla.node.dashboard.upload_plan import DEFAULT_SERVICE_NAME, plan_upload
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.project.compose import find_compose
 from colla.project.compose.context import ComposeInputs
-from colla.project.deploy_plan import (
-    to_dns_label,
-)
 from colla.project.grants import GrantRequiredError, is_local, list_new_requests
 from colla.project.limited_call import call_with_limits
 
@@ -199,7 +196,7 @@ class UploadManager:
             try:
                 if file := await asyncio.to_thread(_find_compose_file, directory):
                     options = deploy_options_from(
-                        replace(body, name=to_dns_label(body.name) or DEFAULT_SERVICE_NAME)
+                        replace(body, name=body.name.strip() or DEFAULT_SERVICE_NAME)
                     )
                     inputs = ComposeInputs(options, confined_to=directory)
                     return await self.app_installer.install(file, inputs, replacing=body.replace)

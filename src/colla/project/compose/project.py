@@ -97,7 +97,6 @@ from colla.project.deploy_plan import (
     DeployPlan,
     JobSettings,
     request_privileges,
-    to_dns_label,
 )
 from colla.project.deploy_source import open_repository
 from colla.project.grants import GrantRequest, request_read, require_grants
@@ -109,6 +108,7 @@ from colla.project.images import (
     read_pinned_reference,
     read_port_variable,
 )
+from colla.project.service_names import require_name, suggest_name
 from colla.project.service_platforms import find_image_platforms
 from colla.project.staging import open_staging_directory
 from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
@@ -216,13 +216,17 @@ def read_project_name(path: Path, inputs: ComposeInputs) -> str:
 
 def derive_project_name(path: Path) -> str:
     """Return the service name that the path of a Compose file suggests, which may be empty."""
+    return suggest_name(_get_title(path))
+
+
+def _get_title(path: Path) -> str:
     stem = path.name.partition(".")[0]
-    return to_dns_label(path.parent.resolve().name if "compose" in stem else stem)
+    return path.parent.resolve().name if "compose" in stem else stem
 
 
 def _choose_name(compose_context: ComposeContext, document: YamlMapping) -> str:
-    named = document.get("name") or derive_project_name(compose_context.path)
-    return check_name("service", compose_context.inputs.options.name or to_dns_label(named))
+    named = as_text(document.get("name")) or _get_title(compose_context.path)
+    return check_name("service", compose_context.inputs.options.name or require_name(named))
 
 
 def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeProject:

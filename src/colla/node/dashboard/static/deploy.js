@@ -44,11 +44,12 @@ async function listDroppedFiles(dataTransfer) {
 export const listChosenFiles = input =>
   [...input.files].map(file => ({ path: file.webkitRelativePath || file.name, file }))
 
-/** Suggest a service name: the name of the only directory, or of the only file without its extension. */
+/** Suggest the name of the only directory or file as the service's, unless it would lose letters. */
 function suggestName(files) {
   const roots = [...new Set(files.map(({ path }) => path.split('/')[0]))]
   if (roots.length > 1) return 'files'
-  return slugify(files[0].path.includes('/') ? roots[0] : roots[0].replace(/\.[^.]*$/, ''))
+  const title = files[0].path.includes('/') ? roots[0] : roots[0].replace(/\.[^.]*$/, '')
+  return title.length > 63 || /[^\p{ASCII}\p{P}\p{Z}]/u.test(title) ? '' : slugify(title)
 }
 
 const isCompose = files => files.some(({ path }) => /^([^/]+\/)?(docker-)?compose\.ya?ml$/.test(path))
