@@ -37,7 +37,7 @@ from colla.environments.protocol import (
 from colla.environments.runtime import ReplicaPaths, check_artifact, count_artifact, make_error
 from colla.environments.server import HealthProblem, make_builtin_info
 from colla.files import htaccess
-from colla.http.server import RedactingServer
+from colla.http.server import FIELD_BYTES_MAX, URL_BYTES_MAX, RedactingServer
 from colla.model.service import LimitName
 from colla.platforms.files import has_exact_spelling
 from colla.platforms.local_sockets import start_local_server
@@ -366,7 +366,11 @@ class StaticReplica:
         self._site = site
         self._encodings: dict[str, frozenset[str]] = {}
         self._server = RedactingServer(
-            self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S
+            self._handle_request,
+            access_log=None,
+            keepalive_timeout=IDLE_TIMEOUT_S,
+            max_line_size=URL_BYTES_MAX,
+            max_field_size=FIELD_BYTES_MAX,
         )
         self._listener: asyncio.Server | None = None
         self._ended: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()

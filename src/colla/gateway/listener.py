@@ -52,7 +52,7 @@ from colla.gateway.route_cache import (
 from colla.gateway.upstream import UpstreamClient
 from colla.gateway.upstream_attempt import INLINE_BYTES_MAX, AttemptPhase, UpstreamAttempt, UpstreamRequest
 from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX, find_visitor, is_trusted_proxy, normalize_address
-from colla.http.server import RedactingServer
+from colla.http.server import FIELD_BYTES_MAX, URL_BYTES_MAX, RedactingServer
 from colla.model.ids import ServiceId
 from colla.tasks import spawn
 
@@ -161,7 +161,8 @@ class ListenerServer(RedactingServer):
             auto_decompress=False,
             keepalive_timeout=IDLE_CLIENT_S,
             lingering_time=LINGER_S,
-            max_field_size=16 * 1024,
+            max_line_size=URL_BYTES_MAX,
+            max_field_size=FIELD_BYTES_MAX,
         )
         self.handlers = handlers
         self.proxies = proxies

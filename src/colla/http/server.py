@@ -24,6 +24,9 @@ from colla.tasks import describe_error, format_traceback
 
 log = logging.getLogger(__name__)
 
+URL_BYTES_MAX = 32 << 10
+FIELD_BYTES_MAX = 16 << 10
+"""The limits of the servers that a visitor's request passes. They must differ; see `handle_error`."""
 HEADER_TOO_LONG = "A request header is too long. In a browser, delete this site's cookies and reload."
 
 
@@ -52,6 +55,8 @@ class _RedactingHandler(web.RequestHandler):
         # long request line, so that must not clear them, and only different limits tell the two apart.
         too_long = isinstance(exc, LineTooLong) and exc.args[1]
         is_header = str(too_long) == str(self.max_field_size) != str(self.max_line_size)
+        if str(too_long) == str(self.max_line_size) != str(self.max_field_size):
+            status = HTTPStatus.REQUEST_URI_TOO_LONG
         text = HEADER_TOO_LONG if is_header else HTTPStatus(status).phrase
         # aiohttp logs some exceptions itself instead of passing them to `log_exception`.
         self.log_exception(exc_info=exc)

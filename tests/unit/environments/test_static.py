@@ -123,6 +123,10 @@ async def test_missing_and_forbidden_paths_return_404(browser, path):
     assert status == 404 and b"secret" not in body.lower() and b"root:" not in body
 
 
+async def test_site_takes_all_that_the_gateway_passes(browser):
+    assert (await browser.send_request("/?".ljust(32_768, "x"), Cookie="x" * 16_000))[0] == 200
+
+
 async def test_custom_404_page_is_served(browser, root):
     (root / "404.html").write_text("<h1>lost?</h1>")
     status, headers, body = await browser.send_request("/nothing")

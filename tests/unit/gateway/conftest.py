@@ -190,7 +190,9 @@ class FakeGroup:
 
         app = web.Application(client_max_size=1 << 30)
         app.router.add_route("*", "/{path:.*}", noted)
-        replica.runner = web.AppRunner(app, shutdown_timeout=0.1, auto_decompress=False)
+        replica.runner = web.AppRunner(
+            app, shutdown_timeout=0.1, auto_decompress=False, max_line_size=1 << 16
+        )
         await replica.runner.setup()
         path = str(self.directory / f"{len(self.replicas)}.sock")
         await web.UnixSite(replica.runner, path).start()

@@ -19,6 +19,17 @@ MIB = 1024 * 1024
 PIECE = bytes(range(256)) * 256
 
 
+@pytest.mark.parametrize(("size", "status"), [(12_000, 200), (32_768, 200), (32_769, 414), (100_000, 414)])
+async def test_long_url_passes_up_to_the_limit(access, group, size, status):
+    async def measure(request: web.Request) -> web.Response:
+        return web.Response(text=str(len(request.raw_path)))
+
+    await group.add(measure)
+    async with access.ask("/?".ljust(size, "x")) as answer:
+        assert answer.status == status and "Clear-Site-Data" not in answer.headers
+        assert status == 414 or await answer.text() == str(size)
+
+
 @pytest.mark.extended
 async def test_large_download_is_not_buffered(access, group):
     async def large(request: web.Request) -> web.StreamResponse:

@@ -28,7 +28,7 @@ REQUESTS = {
     "cookies": COOKIES,
     "header name": f"{GET}Cookie {SECRET}\r\n\r\n",
     "header value": f"{GET}Cookie: {SECRET}\x01\r\n\r\n",
-    "long target": f"GET /?{SECRET}{'x' * 9000} HTTP/1.1\r\n\r\n",
+    "long target": f"GET /?{SECRET}{'x' * 33_000} HTTP/1.1\r\n\r\n",
     "method": f"{SECRET} / HTTP/1.1\r\n\r\n",
     "chunk": f"{GET}Transfer-Encoding: chunked\r\n\r\n{SECRET}\r\n",
     "upgrade": f"{GET}Upgrade: {SECRET}\r\n\r\n",

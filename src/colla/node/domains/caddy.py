@@ -42,8 +42,8 @@ START_TIMEOUT_S = 30.0
 START_POLL_S = 0.05
 STOP_TIMEOUT_S = 1.0
 LOG_LINES_MAX = 3
-HEADER_BYTES_MAX = 32 << 10
-"""The limit on a request's decompressed headers. With HTTP/2, one byte repeats a stored header of 4 kB."""
+HEADER_BYTES_MAX = 48 << 10
+"""The limit on a request's URL and decompressed headers. With HTTP/2, one byte repeats a header of 4 kB."""
 GARBAGE_PERCENT_MAX = 25
 """By default, Go lets a heap grow to twice what its open requests need. Less garbage costs processor time."""
 SAMPLING_INTERVAL = 16
