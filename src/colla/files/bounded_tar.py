@@ -6,12 +6,19 @@ of the archive, and so would silently omit the files after it.
 
 from __future__ import annotations
 
+import lzma
 import re
 import tarfile
+import zlib
+from compression import zstd
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
 HEADER_BYTES_MAX: Final = 256 << 10
+TAR_ERRORS: Final = (
+    tarfile.TarError, ValueError, RecursionError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError,
+)  # fmt: skip
+"""What reading a malformed or cut-off archive raises, besides `OSError`."""
 _PAX_TYPES: Final = (tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE)
 _RECORD_START: Final = re.compile(rb"(\d{1,7}) [^=]{1,1024}=")
 LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")

@@ -22,7 +22,7 @@ from typing import IO, Any, Final
 
 import msgspec
 
-from colla.files.bounded_tar import open_tar
+from colla.files.bounded_tar import TAR_ERRORS, open_tar
 from colla.files.image_layers import (
     ENTRIES_MAX,
     UNPACKED_BYTES_MAX,
@@ -30,7 +30,8 @@ from colla.files.image_layers import (
     open_layer,
     read_compression,
 )
-from colla.model.errors import CollaError
+from colla.files.text_files import TextFileError, read_text_file
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.service_ports import find_port_variable
 
 SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".oci")
@@ -91,8 +92,8 @@ def unpack_image(archive: Path, directory: Path) -> None:
                 if size_bytes > UNPACKED_BYTES_MAX:
                     raise _bad_image_error(archive, f"it holds more than {UNPACKED_BYTES_MAX >> 30} GiB")
             _ImageUnpacker(archive, opened, members, directory).run()
-    except (tarfile.TarError, ValueError, RecursionError) as error:
-        raise _bad_image_error(archive, f"it cannot be read ({error})") from None
+    except TAR_ERRORS as error:
+        raise _bad_image_error(archive, f"it cannot be read, and may be cut off ({error})") from None
     except OSError as error:
         raise CollaError("bad_image", f"{archive} cannot be unpacked: {error}.", SAVE_HINT) from None
 
@@ -129,7 +130,7 @@ def read_image_architecture(directory: Path) -> str:
 def read_pinned_reference(directory: Path) -> str:
     """Return `REPOSITORY@sha256:DIGEST` for the image in `directory`, or "" if it was not pulled."""
     path = directory / PINNED_REFERENCE_FILE
-    return path.read_text("ascii") if path.exists() else ""
+    return read_text_file(path) if path.exists() else ""
 
 
 def list_image_layers(directory: Path) -> list[Path]:
@@ -184,9 +185,11 @@ def _find_account(directory: Path, table: str, name: str) -> list[str]:
 def _read_manifest(directory: Path) -> _DockerManifestEntry:
     try:
         (entry,) = msgspec.json.decode(
-            (directory / "manifest.json").read_bytes(), type=list[_DockerManifestEntry]
+            read_text_file(directory / "manifest.json"), type=list[_DockerManifestEntry]
         )
-    except (OSError, ValueError, msgspec.DecodeError) as error:
+    except TextFileError as error:
+        raise _bad_image_error(directory, f"its manifest.json {error.problem}") from None
+    except (ValueError, *DECODE_ERRORS) as error:
         raise _bad_image_error(directory, f"its manifest.json is invalid ({error})") from None
     return entry
 
@@ -197,7 +200,7 @@ def _read_config(directory: Path) -> dict[str, Any]:
         if not path.is_file() or path.stat().st_size > META_BYTES_MAX:
             raise _bad_image_error(directory, "its configuration is too long or missing")
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, *DECODE_ERRORS) as error:
         raise _bad_image_error(directory, f"its configuration is invalid ({error})") from None
 
 
@@ -266,7 +269,7 @@ class _ImageUnpacker:
             raise _bad_image_error(self._archive, f"{name} is too long")
         try:
             return msgspec.json.decode(data, type=kind)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise _bad_image_error(self._archive, f"{name} is invalid ({error})") from None
 
     def _open(self, name: str) -> IO[bytes]:

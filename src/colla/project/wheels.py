@@ -11,8 +11,6 @@ those are accepted.
 from __future__ import annotations
 
 import hashlib
-import importlib.metadata
-import json
 import os
 import platform
 import re
@@ -30,7 +28,7 @@ from typing import Final
 
 import msgspec
 
-from colla.files.text_files import read_table
+from colla.files.text_files import read_optional_table, read_table
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
@@ -223,9 +221,8 @@ def _list_installed(environment: Path, directory: Path) -> dict[str, str]:
     """Return a virtual environment's packages as name -> requirements.txt line, without running its code."""
     found = {}
     for path in sorted(environment.glob("lib/*/site-packages/*.dist-info")):
-        package = importlib.metadata.PathDistribution(path)
         name, _, version = path.stem.lower().rpartition("-")
-        origin = json.loads(package.read_text("direct_url.json") or "{}")
+        origin = read_optional_table(path / "direct_url.json")
         url = origin.get("url", "")
         if vcs := origin.get("vcs_info"):
             url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"

@@ -9,6 +9,7 @@ import json
 import tarfile
 from compression import zstd
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -148,6 +149,30 @@ def test_invalid_archive_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "image.tar").write_bytes(b"no archive at all")
     with raises_code("bad_image", match="cannot be read"):
         unpack_image(tmp_path / "image.tar", tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["w", "w:gz", "w:xz", "w:zst", "w:bz2"])
+def test_cut_off_or_damaged_archive_is_rejected(tmp_path: Path, mode: str) -> None:
+    files = {
+        "layer": Random(0).randbytes(300_000),
+        "config": CONFIG,
+        "manifest.json": saved("config", "layer"),
+    }
+    whole = write(tmp_path / "image.tar", files, mode).read_bytes()
+    for number, data in enumerate((whole[:30], whole[:200_000], whole[:200_000] + b"\xff" * 200_000)):
+        (tmp_path / "image.tar").write_bytes(data)
+        with pytest.raises(CollaError) as raised:
+            unpack_image(tmp_path / "image.tar", tmp_path / str(number))
+        assert raised.value.code == "bad_image"
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "config"])
+def test_deep_json_in_an_unpacked_image_is_rejected(tmp_path: Path, name: str) -> None:
+    (tmp_path / "manifest.json").write_bytes(saved("config", "layer"))
+    (tmp_path / name).write_text(("[" if name == "manifest.json" else "") + '{"a":' * 200_000)
+    with pytest.raises(CollaError) as raised:
+        read_image_volumes(tmp_path)
+    assert raised.value.code == "bad_image"
 
 
 def image_of(directory: Path, about: dict[str, Any]) -> Path:

@@ -7,12 +7,11 @@ namespace, another Secret, or labels of its own.
 from __future__ import annotations
 
 import math
-import tarfile
 from typing import Any, Final
 
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import ReplicaSpec
-from colla.files.bounded_tar import open_tar
+from colla.files.bounded_tar import TAR_ERRORS, open_tar
 from colla.model.node_platform import IMAGE_ARCHITECTURES
 from colla.model.service import DEFAULT_CAPABILITIES, ContainerSpec
 
@@ -90,7 +89,7 @@ def _read_passwd(image: ContainerImage) -> str:
                         file = archive.extractfile(member)
                         return file.read(ACCOUNT_FILE_BYTES_MAX).decode(errors="replace") if file else ""
                     archive.members.clear()  # type: ignore[attr-defined]  # A layer may have millions.
-        except tarfile.TarError, ValueError, EOFError:
+        except TAR_ERRORS:
             continue  # The cluster's own runtime may support this layer's compression.
     return ""
 

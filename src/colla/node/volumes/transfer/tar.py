@@ -9,12 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import lzma
 import os
 import tarfile
 import tempfile
 import time
-import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
@@ -33,7 +31,7 @@ from colla.capture.protocol import (
     PageWrite,
     PathDeletion,
 )
-from colla.files.bounded_tar import open_tar
+from colla.files.bounded_tar import TAR_ERRORS, open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.model.home_directory import omit_added_home
@@ -79,14 +77,9 @@ KEY_VALUES_FILE: Final = b"colla-key-values.jsonl"
 OWN_FILES: Final = (SECRETS_FILE, KEY_VALUES_FILE)
 TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
 ARCHIVE_ERRORS: Final = (
-    tarfile.TarError,
+    *TAR_ERRORS,
     OSError,
-    EOFError,
-    zlib.error,
-    lzma.LZMAError,
-    ValueError,
     KeyError,
-    RecursionError,
     ArithmeticError,
     OutOfRange,
     msgspec.DecodeError,
