@@ -39,6 +39,7 @@ from colla.model.contribution import (
     check_vpn_address,
     full_contribution,
 )
+from colla.model.domains import encode_host
 from colla.model.errors import CollaError
 from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX, check_environments
@@ -631,7 +632,8 @@ def _parse_address(text: str | None) -> str | None:
             f"{text!r} must have the form HOST or HOST:PORT, such as example.org or 203.0.113.7:4242",
             param_hint="--address",
         )
-    return text
+    # Python's resolver would look up strasse.de for straße.de.
+    return text.replace(name, parse_option(encode_host, name, "--address"), 1)
 
 
 def _merge_labels(current: tuple[tuple[str, str], ...], changes: list[str]) -> tuple[tuple[str, str], ...]:

@@ -34,16 +34,27 @@ RFC2136 = "rfc2136"
 PROVIDER_KINDS = (DYNDNS2, RFC2136)
 SECRET_HOLDERS_MAX: Final = 16
 _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
-_IDNA_DEVIATIONS: Final = re.compile("[ßẞς\u200c\u200d]")
-"""The characters that Python's IDNA 2003 encodes differently from browsers (UTS 46, section 4)."""
+
+
+def encode_host(text: str) -> str:
+    """Return a host name as browsers send it (UTS 46). Raises `UnicodeError` if it has no such form.
+
+    Labels in ASCII are not checked, because names in use have underscores, which `idna.encode` refuses.
+    """
+    if text.isascii():
+        return text
+    import idna
+
+    labels = idna.uts46_remap(text, std3_rules=False).split(".")
+    return ".".join(label if label.isascii() else idna.alabel(label).decode() for label in labels)
 
 
 def canonicalize_domain(text: str) -> str | None:
     """Return a domain in lowercase ASCII (IDNA) without a trailing dot, or None if it is not valid."""
-    if len(text) > DOMAIN_CHARACTERS_MAX + 1 or _IDNA_DEVIATIONS.search(text):
+    if len(text) > DOMAIN_CHARACTERS_MAX + 1:
         return None
     try:
-        domain = text.encode("idna").decode().lower().removesuffix(".")
+        domain = encode_host(text).lower().removesuffix(".")
     except UnicodeError:
         return None
     labels = domain.split(".")

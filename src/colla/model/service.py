@@ -1007,7 +1007,7 @@ def check_origins(origins: tuple[str, ...]) -> tuple[str, ...]:
             raise CollaError(
                 "bad_origin",
                 f"{origin!r} is not a valid origin.",
-                "Write each origin in lower case and without a path: https://example.org, or "
+                "Write each origin in lower-case ASCII (xn--) and without a path: https://example.org, or "
                 "http://NAME.localhost for a service.",
             )
     return origins

@@ -12,7 +12,7 @@ from support.error_codes import raises_code
 from typer.testing import Result
 
 from colla.cli import output
-from colla.cli.contribution import _parse_upload
+from colla.cli.contribution import _parse_address, _parse_upload
 from colla.model.errors import CollaError
 from colla.model.service import SettingOrigins, Specification, VolumeSpec
 from colla.project.compose.project import read_compose
@@ -95,6 +95,10 @@ def test_doubtful_values_are_refused(colla: RunColla, node: Any, line: str, caus
 )  # fmt: skip
 def test_durations_may_have_several_parts(text: str, seconds: float) -> None:
     assert output.parse_duration(text) == seconds
+
+
+def test_address_is_encoded_like_a_domain() -> None:
+    assert _parse_address("straße.de:4242") == "xn--strae-oqa.de:4242"
 
 
 def test_upload_limit_may_be_a_rate() -> None:

@@ -31,6 +31,7 @@ from colla.model.domains import (
     GroupDomain,
     HostBinding,
     PublicPort,
+    canonicalize_domain,
     check_domains,
 )
 from colla.model.errors import CollaError
@@ -134,7 +135,7 @@ def _apply_dns_options(
             if provider and provider.kind == body.dns
             else DnsProvider("", "", "", f"gateways.{name}")
         )
-        host = (body.dns_name or old.name).lower().removesuffix(".")
+        host = canonicalize_domain(body.dns_name) or body.dns_name or old.name
         provider = DnsProvider(body.dns, body.dns_server or old.server, body.dns_user or old.user, host)
         check_provider(name, provider, body.dns_secret)
     if provider is None:
