@@ -45,6 +45,10 @@ CONTAINER_RUNTIME_NAME = "run/container"
 CATALOGS_NAME = ".catalogs"
 NEW_GROUP_PREFIX = ".new-"
 """The prefix of a group directory while it is being created."""
+PAUSED_JOIN_PREFIX = ".joining-"
+"""The prefix of the directory of a join that was interrupted before this node heard of its admission."""
+JOIN_MARKER_NAME = "joining"
+"""The file that names the invite of a `colla join` that has not ended yet."""
 NODE_MODULE_ARGUMENTS = ("-P", "-m", "colla.node")
 """Python's arguments for running a node. `-P` keeps it from importing files in the working directory."""
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from colla.api.local_node import LocalNodeInfo
 from colla.api.losses import Loss
 from colla.api.paths import NEW_GROUP_PREFIX, list_group_directories
-from colla.api.recovery import RecoveryFile, decode_recovery_file
+from colla.api.recovery import FILE_HINT, RecoveryFile, decode_recovery_file
 from colla.cli import up
 from colla.cli.autostart import offer_autostart
 from colla.cli.command import YesOption
@@ -34,7 +34,7 @@ from colla.cli.contribution import InitialOptions, choose_contribution, inspect_
 from colla.cli.recovery import read_recovery_file
 from colla.cli.removal import advise_on_stopped_apps, confirm_replacement, leave_for_replacement
 from colla.client.client import Client
-from colla.files.text_files import read_stdin_lines, read_text_file
+from colla.files.text_files import TextFileError, read_stdin_lines, read_text_file, read_text_head
 from colla.host import service_units
 from colla.host.installation import find_user_installation
 from colla.model.contribution import NO_CONTRIBUTION
@@ -42,11 +42,13 @@ from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
 from colla.model.text import ELSEWHERE
 from colla.platforms import IS_WINDOWS, quote_argument
+from colla.platforms.console import discard_typed_input
 from colla.platforms.files import rename_over, sync_directory
 
 RECOVERY_TIMEOUT_S = 120.0
 """This is shorter than for an invite, because the whole group may be gone."""
 RENAME_TIMEOUT_S = 10.0
+TOKEN_PREFIX = re.compile(r"colla\d", re.IGNORECASE)
 TOKEN_START = re.compile(r"colla\d[a-z0-9]{20}", re.IGNORECASE)
 
 FileArgument = Annotated[
@@ -127,7 +129,7 @@ async def join(
 
 
 def _read_argument(words: list[str]) -> str | RecoveryFile:
-    if len(words) > 1 or TOKEN_START.match(words[0]):
+    if len(words) > 1 or TOKEN_START.search(words[0]):
         raise CollaError(
             "bad_usage",
             "Pass only one file. Do not pass an invite as an argument, because other users of this computer "
@@ -139,12 +141,18 @@ def _read_argument(words: list[str]) -> str | RecoveryFile:
 
 
 def _read_file(path: Path) -> str | RecoveryFile:
-    """Return the recovery file at `path`, or the join token of an invite there. Raises the former's error."""
+    """Return the recovery file at `path`, or the join token of an invite there. Raises `CollaError`."""
     from colla.node.storage.group_directory import extract_join_token
 
-    with suppress(CollaError):
-        return extract_join_token(read_text_file(path, "replace", allow_pipe=True).splitlines())
-    return read_recovery_file(path)
+    try:
+        text = read_text_file(path, "replace", allow_pipe=True)
+    except TextFileError as error:
+        text = read_text_head(path)
+        if not text.startswith("#!/bin/sh\n"):  # An invite's file has the token before its installers.
+            raise CollaError("bad_recovery_file", error.message, FILE_HINT) from None
+    if text.lstrip().startswith("{") or not TOKEN_PREFIX.search("".join(text.split())):
+        return decode_recovery_file(text, path)
+    return extract_join_token(text.splitlines())
 
 
 def read_invite_or_file(context: CommandContext) -> str | RecoveryFile:
@@ -153,20 +161,32 @@ def read_invite_or_file(context: CommandContext) -> str | RecoveryFile:
     Raises:
         CollaError: As `extract_join_token` or `decode_recovery_file`.
     """
-    from colla.node.storage.group_directory import extract_join_token
-
     if sys.stdin.isatty():
         context.out.note("Paste the invite, or drag your recovery file here. Then press Enter:")
     lines = read_stdin_lines()
     first = next((line for line in lines if line.strip()), "")
-    if first.startswith("{"):
+    if first.lstrip().startswith("{"):
         # A terminal has no end of input, so a pasted file ends at its closing brace.
         inner = [] if first.rstrip().endswith("}") else [*itertools.takewhile(_is_inside_file, lines), "}"]
         return decode_recovery_file(first + "".join(inner))
     with suppress(OSError, ValueError):  # An invite can be too long for a file's name.
         if sys.stdin.isatty() and (path := _parse_typed_path(first)).is_file():
             return _read_file(path)
-    return extract_join_token(itertools.chain([first], lines))
+    return _find_invite(context, first, lines)
+
+
+def _find_invite(context: CommandContext, first: str, lines: Iterator[str]) -> str:
+    """Return the join token in `first` and the further `lines` of stdin."""
+    from colla.node.storage.group_directory import extract_join_token
+
+    is_message = sys.stdin.isatty() and not TOKEN_PREFIX.search(first)
+    if is_message and first:
+        context.out.note("Looking for the invite in the next lines. Ctrl-C cancels.")
+    try:
+        return extract_join_token(itertools.chain([first], lines), is_terminal=sys.stdin.isatty())
+    finally:
+        if is_message:  # What follows the invite in a message must not answer the next questions.
+            discard_typed_input()
 
 
 def _is_inside_file(line: str) -> bool:
@@ -174,11 +194,10 @@ def _is_inside_file(line: str) -> bool:
 
 
 def _read_invite(context: CommandContext) -> str:
-    from colla.node.storage.group_directory import extract_join_token
-
     if sys.stdin.isatty():
         context.out.note("Paste the invite, then press Enter:")
-    return extract_join_token(read_stdin_lines())
+    lines = read_stdin_lines()
+    return _find_invite(context, next((line for line in lines if line.strip()), ""), lines)
 
 
 def _parse_typed_path(text: str) -> Path:
@@ -382,7 +401,7 @@ async def _admit_replacement(
     settings = SettingsStore(replacement)
     settings.update(port_mapping=False, peers=(*old.peers, *settings.current.peers))
     try:
-        async with up.undo_on_failure(replacement, keep_files=bool(found)):
+        async with up.undo_on_failure(context, replacement, keep_files=bool(found)):
             if await up.start_and_join(context, replacement, given.timeout) is None:
                 raise CollaError("join_refused", f"Another member is now named {given.member}.")
     finally:

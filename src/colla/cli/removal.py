@@ -402,7 +402,8 @@ def _remove_data_directory(home: Path) -> None:
     for unit in service_units.list_units():
         if unit.directory.parent.resolve() == home.resolve():
             service_units.remove_autostart(unit.directory)
-    for path in (home / paths.CATALOGS_NAME, home / STAGING_NAME, *home.glob(f"{paths.NEW_GROUP_PREFIX}*")):
+    unfinished = (*home.glob(f"{paths.NEW_GROUP_PREFIX}*"), *home.glob(f"{paths.PAUSED_JOIN_PREFIX}*"))
+    for path in (home / paths.CATALOGS_NAME, home / STAGING_NAME, *unfinished):
         if path.is_dir():
             shutil.rmtree(path)
     # On Windows, the default data directory is inside another one of the same name.

@@ -28,6 +28,7 @@ import typer
 
 from colla.api.local_node import LocalNodeInfo
 from colla.api.paths import (
+    JOIN_MARKER_NAME,
     LOG_NAME,
     NODE_MODULE_ARGUMENTS,
     START_ERRORS_NAME,
@@ -308,14 +309,20 @@ async def join_with_token(
 ) -> Path:
     """Join a group with the join token `text`, start this node, and return its directory.
 
+    If an earlier command with this token was interrupted, this one finishes it.
+
     Args:
         resolve_taken_name: Is called on a terminal with a member name that is taken. It returns the join
             token and the member name for the next attempt.
     Raises:
         CollaError: `name_taken`, `join_refused`, `timeout`, or as `prepare_join`.
     """
-    from colla.node.storage.group_directory import prepare_join, read_valid_join_token
+    from colla.node.storage.group_directory import identify_join_token, prepare_join, read_valid_join_token
 
+    if (directory := _find_admitted(context.home, identify_join_token(text))) is not None:
+        may_ask = not (options.is_specified or context.out.json) and _attach_terminal()
+        await _finish_join(context, directory, await start_in_background(directory), options, given, may_ask)
+        return directory
     join_token = read_valid_join_token(text)  # Nobody should answer questions for an expired invite.
     may_ask = not (options.is_specified or context.out.json) and _attach_terminal()
     member = given.member or _choose_member_name(context, may_ask=may_ask and not join_token.own_node)
@@ -336,8 +343,8 @@ async def join_with_token(
     async with lock_data_directory(context):
         before = list_group_directories(context.home)
         directory = prepare(text, member)
-        # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
-        async with undo_on_failure(directory, keep_files=directory in before):
+        async with undo_on_failure(context, directory, keep_files=directory in before):
+            (directory / JOIN_MARKER_NAME).write_text(identify_join_token(text))
             offer_autostart(context.out, directory, given.autostart, may_ask=not options.is_specified)
             while (node := await start_and_join(context, directory, given.timeout)) is None:
                 if not may_ask or resolve_taken_name is None:
@@ -345,8 +352,35 @@ async def join_with_token(
                 await stop_node(directory)
                 text, member = resolve_taken_name(member)
                 prepare(text, member)
+                (directory / JOIN_MARKER_NAME).write_text(identify_join_token(text))
     if not join_token.own_node and node.member_name.startswith(f"{member}-"):
         context.out.warn(f"Somebody else joined as {member} at the same time, so you are {node.member_name}.")
+    await _finish_join(context, directory, node, options, given, may_ask)
+    return directory
+
+
+def _find_admitted(home: Path, invite_id: str) -> Path | None:
+    """Return the directory of a node that has joined with this invite, if that command was interrupted."""
+    from colla.node.storage.settings import read_settings
+
+    for directory in list_group_directories(home):
+        marker = directory / JOIN_MARKER_NAME
+        if marker.exists() and marker.read_text() == invite_id and not read_settings(directory).join_token:
+            return directory
+    return None
+
+
+async def _finish_join(
+    context: CommandContext,
+    directory: Path,
+    node: LocalNodeInfo,
+    options: InitialOptions,
+    given: JoinOptions,
+    may_ask: bool,
+) -> None:
+    from colla.node.storage.settings import read_settings
+
+    contribution = read_settings(directory).contribution
     _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
@@ -355,18 +389,40 @@ async def join_with_token(
             await offer_for_active_services(context.out, client, asks_egress=options.egress is None)
         if may_ask and given.lan:
             await _offer_gateway_on_lan(context, client)
-    return directory
+    (directory / JOIN_MARKER_NAME).unlink(missing_ok=True)
 
 
 @asynccontextmanager
-async def undo_on_failure(directory: Path, *, keep_files: bool) -> AsyncIterator[None]:
-    """If the block fails, stop the joining node in `directory`, and remove it unless `keep_files`."""
+async def undo_on_failure(
+    context: CommandContext, directory: Path, *, keep_files: bool
+) -> AsyncIterator[None]:
+    """If the block fails, stop the joining node in `directory`. Delete its keys only if the group refused it.
+
+    The group may have admitted a node that has not heard of that yet. Its directory is then hidden until the
+    same invite is used again, so that no command takes it for a group of this computer.
+
+    Args:
+        keep_files: Whether the directory is from an earlier command, and so stays in any case.
+    """
+    from colla.node.install.cleanup import set_node_aside
+    from colla.node.storage.group_directory import locate_paused_join
+    from colla.node.storage.settings import read_settings
+
     try:
         yield
-    except BaseException:
+    except BaseException as error:
         await stop_node(directory)
-        if not keep_files:
-            discard_node(directory)
+        with suppress(
+            CollaError, OSError
+        ):  # The directory stays, and `error` is what the user needs to know.
+            join_token = read_settings(directory).join_token
+            if join_token and not keep_files:
+                if isinstance(error, CollaError) and error.code in ("join_refused", "name_taken"):
+                    discard_node(directory)
+                else:
+                    set_node_aside(directory, locate_paused_join(directory.parent, join_token))
+            if not isinstance(error, Exception):
+                context.out.note("To finish joining, run the same command again.")
         raise
 
 

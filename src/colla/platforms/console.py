@@ -1,4 +1,4 @@
-"""The standard input of a command that passes it on to a remote program, as `ssh` does."""
+"""The terminal of a command, and input that it passes on to a remote program, as `ssh` does."""
 
 from __future__ import annotations
 
@@ -31,6 +31,19 @@ def detect_input() -> Literal["none", "pipe", "terminal"]:
             if os.isatty(STDOUT):
                 return "terminal"
     return "pipe"
+
+
+def discard_typed_input() -> None:
+    """Drop what was typed or pasted into the terminal of `sys.stdin`, and has not been read yet."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        while msvcrt.kbhit():
+            msvcrt.getwch()
+    else:
+        import termios
+
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
@@ -26,6 +27,7 @@ from colla.client.client import Client
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
 from colla.model.ids import GroupId, NodeId
 from colla.node.logs import configure_logging
+from colla.node.storage.settings import SettingsStore
 
 RunColla = Callable[..., Result]
 HANGS = "import time; time.sleep(60)"
@@ -322,6 +324,44 @@ def test_a_failed_join_removes_the_directory(
     result = colla("join", "--timeout", "60" if code == 1 else "1", input=join_token(time.time() + 99))
     assert result.exit_code == code and part in result.stderr
     assert spawned and not (home / "choir").exists()
+    assert bool(list(home.glob(".joining-*"))) == (code != 1)  # Only a refusal rules out an admission.
+
+
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+@pytest.mark.parametrize(
+    ("failure", "has_heard"),
+    [
+        (asyncio.CancelledError(), True),
+        (asyncio.CancelledError(), False),
+        (up.CollaError("timeout", ""), False),
+    ],
+)
+def test_repeating_an_interrupted_join_finishes_it_with_the_same_keys(
+    colla: RunColla,
+    home: Path,
+    spawned: list[Path],
+    monkeypatch: pytest.MonkeyPatch,
+    failure: BaseException,
+    has_heard: bool,
+) -> None:
+    keys = []
+
+    async def interrupt(context: object, directory: Path, *arguments: object) -> None:
+        keys.append((directory / "node.key").read_text())
+        if has_heard:
+            SettingsStore(directory).update(join_token="")
+        raise failure
+
+    text = join_token(time.time() + 99)
+    with monkeypatch.context() as patch:
+        patch.setattr(up, "start_and_join", interrupt)
+        assert colla("join", input=text).exit_code != 0
+    assert (home / "choir").exists() == has_heard
+    result = colla("join", input=text)
+    assert result.exit_code == 0 and "is running in the group" in result.stdout
+    assert keys == [(home / "choir" / "node.key").read_text()] and not list(home.glob(".joining-*"))
+    SettingsStore(home / "choir").update(join_token="")
+    assert "already belongs" in colla("join", input=text).stderr
 
 
 def test_a_second_node_of_a_group_is_refused(colla: RunColla, node: Any) -> None:

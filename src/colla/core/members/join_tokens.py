@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import base64
 import ipaddress
+import math
+import re
 from collections.abc import Sequence
 from random import Random
 from typing import Annotated
@@ -64,6 +66,10 @@ _ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _RFC4648 = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 _TO_TEXT = str.maketrans(_RFC4648, _ALPHABET)
 _FROM_TEXT = str.maketrans(_ALPHABET, _RFC4648)
+
+_OTHER_VERSION_CHARS = 20
+_TOKEN_START = re.compile(rf"{PREFIX}(?:{VERSION}|\d(?=[{_ALPHABET}]{{{_OTHER_VERSION_CHARS}}}))")
+_HEADER_CHARS = math.ceil(HEADER_BYTES * 8 / 5)
 
 _Address = Annotated[str, Meta(min_length=1, max_length=ADDRESS_CHARS_MAX)]
 _PackedContacts = list[tuple[bytes | None, list[object]]]
@@ -323,6 +329,55 @@ def decode_join_token(text: str) -> JoinTokenPayload:
         return msgspec.convert(list(fields.values()), JoinTokenPayload, builtin_types=[bytes])
     except (*DECODE_ERRORS, ValueError):
         raise _version_error() from None
+
+
+class JoinTokenSearch:
+    """Finds a join token in text that arrives in pieces, by its prefix, its length and its checksum.
+
+    Only letters and digits count, so line breaks, quotation marks and invisible characters may be anywhere.
+    """
+
+    def __init__(self) -> None:
+        self._text = ""
+        """The text from the first incomplete token on, or else its end, where a prefix may begin."""
+        self.error: CollaError | None = None
+        """What is wrong with the likeliest token so far, or None if there was no prefix."""
+        self.has_started = False
+        """Whether more than a prefix was seen."""
+
+    def add(self, text: str) -> str:
+        """Continue the search in `text`, and return the first valid token, or "" if there is none yet."""
+        whole = self._text + re.sub(r"[^a-z0-9]+", "", text.lower())
+        keep_from = len(whole) - len(PREFIX + VERSION) - _OTHER_VERSION_CHARS
+        for start in _TOKEN_START.finditer(whole):
+            length = _read_length(whole[start.end() : start.end() + _HEADER_CHARS])
+            candidate = whole[start.start() : start.end() + (length or _HEADER_CHARS)]
+            if not length and self.has_started:
+                continue  # Prose names the prefix too.
+            try:
+                decode_join_token(candidate)
+            except CollaError as error:
+                self.error = error
+            else:
+                return candidate
+            self.has_started |= bool(length) or not start[0].endswith(VERSION)
+            if len(candidate) < len(start[0]) + length:
+                self.error = _truncated_error() if start[0].endswith(VERSION) else self.error
+                keep_from = min(keep_from, start.start())
+        self._text = whole[max(0, keep_from) :]
+        return ""
+
+
+def _read_length(header: str) -> int:
+    """Return how many characters follow the prefix of a token that begins so, or 0 if none begins so."""
+    try:
+        data = _decode_characters(header)
+    except CollaError:
+        return 0
+    length = int.from_bytes(data[:2])
+    if digest(data[:2])[:1] != data[2:HEADER_BYTES] or length > PAYLOAD_BYTES_MAX:
+        return 0
+    return math.ceil((HEADER_BYTES + length + CHECKSUM_BYTES) * 8 / 5)
 
 
 def _pack_address(text: str) -> str | bytes:

@@ -30,7 +30,7 @@ from colla.node.replicas.workload_api import build_workload_access
 from colla.node.shutdown import RUN_DIRECTORY
 from colla.node.storage.settings import NODE_KEY
 from colla.platforms import IS_LINUX, get_user_id
-from colla.platforms.files import retry_while_in_use
+from colla.platforms.files import rename_over, retry_while_in_use
 from colla.platforms.process_identity import ProcessIdentity
 
 
@@ -45,6 +45,27 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
         OSError: The group directory could not be removed.
     """
     directory = directory.absolute()
+    problems = _release_node(directory)
+    if archive and IS_LINUX:
+        _take_ownership(directory)
+    if archive:
+        archived = retry_while_in_use(lambda: archive_group_directory(directory))
+    # This may end the user's systemd instance, and with it a node that is removing itself.
+    service_units.remove_autostart(directory)
+    if not archive:
+        retry_while_in_use(lambda: delete_group_directory(directory))
+    return archived if archive else None, problems
+
+
+def set_node_aside(directory: Path, target: Path) -> None:
+    """Remove a stopped node like `remove_node`, but move its directory to `target`. Raises `OSError`."""
+    directory = directory.absolute()
+    _release_node(directory)
+    service_units.remove_autostart(directory)
+    retry_while_in_use(lambda: rename_over(directory, target))
+
+
+def _release_node(directory: Path) -> list[str]:
     problems = []
     if IS_LINUX and (directory / CONTAINER_RUNTIME_NAME).is_dir():
         problems = _remove_from_engines(RuntimeDirectory(directory / CONTAINER_RUNTIME_NAME))
@@ -59,15 +80,7 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
         # An empty directory behind a link would look like a disk that is not mounted.
         (directory.parent / ARCHIVE_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
     find_user_installation().unregister_node(directory)
-    if archive and IS_LINUX:
-        _take_ownership(directory)
-    if archive:
-        archived = retry_while_in_use(lambda: archive_group_directory(directory))
-    # This may end the user's systemd instance, and with it a node that is removing itself.
-    service_units.remove_autostart(directory)
-    if not archive:
-        retry_while_in_use(lambda: delete_group_directory(directory))
-    return archived if archive else None, problems
+    return problems
 
 
 def delete_group_directory(directory: Path) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import shutil
 import tempfile
 import time
@@ -18,7 +19,13 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import ARCHIVE_DIRECTORY, NEW_GROUP_PREFIX, list_group_directories, record_disk_size
+from colla.api.paths import (
+    ARCHIVE_DIRECTORY,
+    NEW_GROUP_PREFIX,
+    PAUSED_JOIN_PREFIX,
+    list_group_directories,
+    record_disk_size,
+)
 from colla.core.contract.effects import DurableState, LocalEvent, StoreRecord
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.time import Instant
@@ -27,7 +34,9 @@ from colla.core.members.admission import CLOCKS_DIFFER, NO_RESPONSE, TRANSIENT_C
 from colla.core.members.bootstrap import bootstrap_group
 from colla.core.members.facts import group_id_of
 from colla.core.members.join_tokens import (
+    JOIN_TOKEN_ID_HEX,
     JoinTokenPayload,
+    JoinTokenSearch,
     decode_join_token,
     encode_join_token,
 )
@@ -65,6 +74,7 @@ FOUNDING_FILE = "founding.msgpack"
 They are also stored outside the database, so that its corruption cannot lose the group.
 """
 
+_SENDER = re.compile(r"^.{0,80}?(?:: |>)")
 TEMP_STALE_AFTER_S = 3600.0
 NAME_SUFFIX_MAX = 100
 JOIN_RETRY_S = 5.0
@@ -209,6 +219,9 @@ def prepare_join(
         contribution=contribution,
     )
     unfinished_directory = _find_unfinished_join(data_dir, settings.group)
+    if unfinished_directory is None and (paused := locate_paused_join(data_dir, join_token_text)).exists():
+        unfinished_directory = data_dir / _pick_directory_name(data_dir, join_token.group_name)
+        rename_over(paused, unfinished_directory)
     if unfinished_directory is not None:
         write_settings(
             unfinished_directory,
@@ -223,31 +236,43 @@ def prepare_join(
     return data_dir / name
 
 
-def extract_join_token(lines: Iterable[str]) -> str:
-    """Extract the join token from pasted text, and read no lines beyond its end.
+def identify_join_token(join_token_text: str) -> str:
+    """Return a name for an invite that reveals no secret. Raises like `decode_join_token`."""
+    return SecretKey(decode_join_token(join_token_text).seed).public.hex()[:JOIN_TOKEN_ID_HEX]
 
-    The token may be wrapped across lines or be part of a whole `echo ... | colla join` command.
 
+def locate_paused_join(data_dir: Path, join_token_text: str) -> Path:
+    """Return where the keys of an interrupted join with this invite wait. Raises like `decode_join_token`."""
+    return data_dir / f"{PAUSED_JOIN_PREFIX}{identify_join_token(join_token_text)}"
+
+
+def extract_join_token(lines: Iterable[str], *, is_terminal: bool = False) -> str:
+    """Find the join token in pasted text, such as a mail or a command, and read no lines beyond its end.
+
+    Args:
+        is_terminal: Whether the input has no end. An empty line after a damaged token then ends it.
     Raises:
-        CollaError: `bad_usage` if the input is empty, or an `invite_*` code if the token is invalid.
+        CollaError: `bad_usage` if the input is empty, `bad_recovery_file` for a part of such a file, or an
+            `invite_*` code if it has no valid token.
     """
-    text = ""
+    # A token that is wrapped may have a sender's name in front of each of its lines.
+    whole = JoinTokenSearch()
+    without_senders = JoinTokenSearch()
+    is_empty = True
     for line in lines:
-        words = line.partition("#")[0].partition("|")[0].split()
-        text += "".join(words[1:] if words[:1] == ["echo"] else words)
-        if not text:
-            continue
-        try:
-            decode_join_token(text)
-        except CollaError as error:
-            if error.code != "invite_truncated" or not line.strip():
-                raise
-        else:
+        if "format_version" in line:
+            message = "This is a recovery file with other text before it."
+            raise CollaError("bad_recovery_file", message, "Remove everything before its first {.")
+        if line.strip():
+            is_empty = False
+            if found := whole.add(line) or without_senders.add(_SENDER.sub("", line)):
+                return found
+        elif is_terminal and whole.has_started:
             break
-    if not text:
+    if is_empty:
         raise CollaError("bad_usage", "No join token was given.", "Example: echo colla3… | colla join")
-    decode_join_token(text)
-    return text
+    hint = "Copy the whole invite; it begins with 'colla3' and may be several lines long."
+    raise whole.error or CollaError("invite_malformed", "The text contains no invite.", hint)
 
 
 def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
