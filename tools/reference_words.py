@@ -178,7 +178,10 @@ PROJECT = {
         "The names of the secrets that the service needs in order to start. Set their values with `colla "
         "secret set`, never here."
     ),
-    "env": "Environment variables for the program. Keep passwords out of this file: use secrets.",
+    "env": (
+        "Environment variables for the program. A number stays as you typed it. Keep passwords out of this "
+        "file: use secrets."
+    ),
     "uses": (
         "The services that the program may connect to, each at the address in `COLLA_USES_NAME`. "
         "`network:internet` allows TCP connections and DNS queries to the Internet."

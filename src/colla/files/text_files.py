@@ -104,7 +104,7 @@ def read_text_stream(
     except UnicodeDecodeError as error:
         raise _not_text_error(name, decode_text(data[: error.start], "replace")) from None
     if errors == "strict" and "\0" in text:  # This is UTF-16 without a mark, or no text at all.
-        raise _not_text_error(name, text.partition("\0")[0])
+        raise _not_text_error(name, text)
     return text
 
 
@@ -205,6 +205,7 @@ def _too_deep_error() -> ValueError:
     return ValueError(f"it is nested more than {DEPTH_MAX} levels deep")
 
 
-def _not_text_error(name: Path | str, valid_start: str) -> TextFileError:
-    problem = f"is not UTF-8 text (line {valid_start.count('\n') + 1})"
+def _not_text_error(name: Path | str, decoded: str) -> TextFileError:
+    line = decoded.partition("\0")[0].count("\n") + 1
+    problem = f"is not UTF-8 text (line {line})"
     return TextFileError("unreadable", name, problem, "Save it as UTF-8, or encode binary data with base64.")
