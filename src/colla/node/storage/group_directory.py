@@ -221,6 +221,7 @@ def prepare_join(
     unfinished_directory = _find_unfinished_join(data_dir, settings.group)
     if unfinished_directory is None and (paused := locate_paused_join(data_dir, join_token_text)).exists():
         unfinished_directory = data_dir / _pick_directory_name(data_dir, join_token.group_name)
+        create_data_directory(data_dir)
         rename_over(paused, unfinished_directory)
     if unfinished_directory is not None:
         write_settings(
@@ -243,6 +244,8 @@ def identify_join_token(join_token_text: str) -> str:
 
 def locate_paused_join(data_dir: Path, join_token_text: str) -> Path:
     """Return where the keys of an interrupted join with this invite wait. Raises like `decode_join_token`."""
+    if data_dir.name.startswith(NEW_GROUP_PREFIX):  # It holds a node's replacement, and is only temporary.
+        data_dir = data_dir.parent
     return data_dir / f"{PAUSED_JOIN_PREFIX}{identify_join_token(join_token_text)}"
 
 
