@@ -49,7 +49,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_private_app.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
-    "compose-comparison": ("tests/cluster/test_compose_comparison.py", "tests/cluster/test_pod_health.py"),
+    "compose-comparison": (
+        "tests/cluster/test_compose_comparison.py",
+        "tests/cluster/test_pod_health.py",
+        "tests/unit/project/test_compose_config.py",
+    ),
     "docker": (
         "tests/cluster/test_docker_failover.py",
         "tests/cluster/test_moving_in_containers.py",

@@ -419,7 +419,9 @@ async def _deploy_path(
         from colla.project.compose.context import ComposeInputs
 
         inputs = ComposeInputs(
-            msgspec.structs.replace(options, env=options.env | values), secret_names=tuple(values)
+            msgspec.structs.replace(options, env=options.env | values),
+            secret_names=tuple(values),
+            is_file_named=file == path,
         )
         await deploy_compose(context, file, inputs, wait_s, watch_s)
         return

@@ -42,12 +42,12 @@ from colla.project.compose.project import request_data_in_image
 from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, list_databases, warn_about_private
 from colla.project.engine_volumes import LocalEngine, open_engines
 from colla.project.grants import GrantRequest, require_grants
+from colla.project.image_context import PLACEHOLDER_NAMES
 from colla.project.images import read_user_ids
 from colla.project.review import format_names
 from colla.project.staging import open_staging_directory
 from colla.project.volumes import APP_DIRECTORY, LocalData, is_in_volume, resolve_volume_path
 
-PLACEHOLDER_NAMES: Final = (".gitignore", ".gitkeep", ".keep")
 OMISSIONS: Final = {
     "different": "{} was not copied, because the volume already has data there.",
     "excluded": "{} was not copied, because it matches `exclude` of the volume.",

@@ -22,7 +22,7 @@ from colla.model.service_settings import (
     list_settings,
 )
 from colla.project.compose.context import ComposeInputs
-from colla.project.compose.variables import to_secret_name
+from colla.project.compose.secret_names import to_secret_name
 from colla.project.deploy_plan import (
     CONTAINER,
     OPTION_SETTINGS,

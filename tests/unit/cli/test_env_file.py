@@ -37,7 +37,19 @@ def test_values_follow_compose_syntax(tmp_path: Path, line: str, value: str) -> 
 
 @pytest.mark.parametrize(
     "line",
-    ["A=hush$word", "A=hush$$word", 'A="hush${B}"', 'A="hush', "A='hush", 'A="hush"more', "hush hush"],
+    [
+        "A=hush$word",
+        "A=hush$$word",
+        'A="hush${B}"',
+        'A="hush',
+        "A='hush",
+        'A="hush"more',
+        "hush hush",
+        "hush",
+        "A= # hush",
+        "A=hush\t# note",
+        "A='hush' B=1",
+    ],
 )
 def test_an_ambiguous_line_is_rejected_without_showing_its_value(tmp_path: Path, line: str) -> None:
     with pytest.raises(CollaError, match="Line 3 of ") as raised:

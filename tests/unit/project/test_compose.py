@@ -220,9 +220,16 @@ def test_env_files_are_read_as_compose_does_and_kept_apart(read: Read) -> None:
         "services: {a: {image: a, env_file: a.env}, b: {image: b, env_file: [b.env, {path: no, "
         "required: false}]}}"
     )
-    lines = "# no\nexport A=1 # no\nB='$A #'\nC=\"$A\\n\\$\ntwo\"\nD=a#b\nE=\nF= # no\n"
+    lines = "# no\nexport A=1 # no\nB='$A #'\nC=\"$A\\n\\$\ntwo\"\nD=a#b\nE=\nF= # so\n"
     project = read(text, {"a.env": lines, "b.env": "A=2"})
-    assert resolved_env(project) == {"A": "1", "B": "$A #", "C": "1\n$\ntwo", "D": "a#b", "E": "", "F": ""}
+    assert resolved_env(project) == {
+        "A": "1",
+        "B": "$A #",
+        "C": "1\n$\ntwo",
+        "D": "a#b",
+        "E": "",
+        "F": "# so",
+    }
     assert resolved_env(project, 1) == {"A": "2"}
     many = read(
         one_service("env_file: .env"), {".env": "".join(f"V{n}=x\n" for n in range(99)) + "TOKEN=tulip"}

@@ -203,6 +203,39 @@ async def test_a_build_must_not_copy_the_data_unasked(group: RecordingDestinatio
 
 
 @pytest.mark.parametrize(
+    ("files", "is_copied"),
+    [
+        ({".dockerignore": "*\n!a/data"}, True),
+        ({".dockerignore": "*\n!a"}, True),
+        ({".dockerignore": "a/data\n! a/data/r*"}, True),
+        ({".dockerignore": "a/data\n!**/rows"}, True),
+        ({".dockerignore": "data"}, True),
+        ({".dockerignore": "*ta"}, True),
+        ({".dockerignore": "a/data # note"}, True),
+        ({".dockerignore": "a/data", "Dockerfile.dockerignore": "x"}, True),
+        ({".dockerignore": "\0".join("a/data")}, True),
+        ({"Dockerfile": "FROM scratch\nCOPY $SOURCE /app\n"}, True),
+        ({"Dockerfile": "FROM a\nRUN --mount=type=bind,target=/in cp -r /in /app\n"}, True),
+        ({".dockerignore": "!a/data\n*"}, False),
+        ({".dockerignore": "*\n!src"}, False),
+        ({".dockerignore": "\ufeff**/data\r\n"}, False),
+        ({".dockerignore": "a/data/*\n!a/data/.gitkeep", "a/data/.gitkeep": ""}, False),
+        ({".dockerignore": "./a/[^x]ata/**"}, False),
+    ],
+)
+async def test_dockerignore_is_read_as_docker_reads_it(
+    group: RecordingDestination, files: dict[str, str], is_copied: bool
+) -> None:
+    project = compose("./a/data:/data", keys="build: .") | {"Dockerfile": "FROM scratch\nCOPY . /app\n"}
+    project |= {"a/data/rows": PRIVATE} | files
+    if is_copied:
+        with raises_code("grant_required", match=r"add a/data to \.dockerignore"):
+            await group.deploy(project)
+    else:
+        assert await group.deploy(project)
+
+
+@pytest.mark.parametrize(
     ("more", "files", "name"),
     [
         ("", {}, "shop_db"),

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, cast
@@ -24,6 +23,7 @@ from colla.model.service import (
     HealthCheck,
     ResourceLimits,
 )
+from colla.project.compose.command_line import split_command_line
 from colla.project.compose.context import (
     UNKNOWN_KEY_MESSAGE,
     ComposeContext,
@@ -127,8 +127,18 @@ def read_environment(
     A name without a value takes the project's variable of that name. Names such as `SERVICE_URL_APP`, with
     which Coolify's app templates declare ports, stay unresolved. Errors are recorded in `compose_context`.
     """
+    own: dict[str, str] = {}
+    unset = []
+    for key, raw in service.get("environment", {}).items():
+        with compose_context.collect_errors(f"{name}.environment.{key}"):
+            if raw is not None or ADDRESS_VARIABLE.fullmatch(key):
+                own[key] = as_text(raw)
+            elif (known := variables.resolve(key)) is not None:
+                own[key] = known
+            else:
+                unset.append(key)
     found: YamlMapping = {}
-    for entry in service.get("env_file", ()):
+    for entry in {entry["path"]: entry for entry in service.get("env_file", ())}.values():
         with compose_context.collect_errors(f"{name}.env_file"):
             path = compose_context.resolve_path(entry["path"])
             if not path.exists() and not parse_bool(entry.get("required"), True):
@@ -139,17 +149,22 @@ def read_environment(
                 if entry["path"] == ".env"
                 else re.sub("[^A-Z0-9]+", "_", entry["path"].upper() + "_").lstrip("_")
             )
-            for key, value in variables.read_env(path, raw=entry.get("format") == "raw").items():
-                found[key] = variables.store_secret(prefix + key, value)
-    for key, raw in service.get("environment", {}).items():
-        with compose_context.collect_errors(f"{name}.environment.{key}"):
-            if raw is not None or ADDRESS_VARIABLE.fullmatch(key):
-                found[key] = as_text(raw)
-            elif (known := variables.resolve(key)) is not None:
-                found[key] = known
-            elif key not in found:
-                variables.add_prompt(key)
-    return found
+            for key, claim in variables.read_env(path, own, found, raw=entry.get("format") == "raw").items():
+                found[key] = variables.store_file_value(prefix + key, claim, name)
+    deployed = _find_deployed(compose_context, name)
+    for key in unset:
+        # As in Compose, a name without a value hides that of an `env_file`. A deployed container keeps it.
+        if key not in found or key not in deployed.env:
+            found.pop(key, None)
+            variables.add_prompt(key)
+    return found | own
+
+
+def _find_deployed(compose_context: ComposeContext, name: str) -> ContainerSpec:
+    """Return the current version of the container `name`, which is empty if there is none."""
+    previous = compose_context.inputs.previous
+    containers = previous.containers if previous else ()
+    return next((container for container in containers if container.name == name), ContainerSpec(name))
 
 
 def read_image_source(
@@ -297,10 +312,16 @@ class ContainerTranslator:
     def _split_command(self, raw: Any) -> tuple[str, ...]:
         if isinstance(raw, list):
             return as_texts(raw)
-        try:
-            return tuple(shlex.split(self._variables.reveal_multiword_values(as_text(raw))))
-        except ValueError as error:
-            raise ComposeValueError(str(error).lower()) from None
+        deployed = _find_deployed(self._compose_context, self._name)
+        current = " ".join((*(deployed.entrypoint or ()), *deployed.command))
+        words, operator = split_command_line(as_text(raw), self._variables, current)
+        if operator:
+            text = (
+                f"As in Compose, the command of {self._name} ends before its first `{operator}`. Put that in "
+                "quotes, or write [sh, -c, '…'] if the command needs a shell."
+            )
+            self._compose_context.warnings[text] = None
+        return words
 
     def _read_healthcheck(self, raw: Any) -> YamlMapping:
         check = as_mapping(raw)
@@ -386,13 +407,8 @@ class ContainerTranslator:
         raise ComposeValueError(f"{other} is not a service in this file")
 
     def _read_extra_hosts(self, raw: Any) -> YamlMapping:
-        lines = (
-            [f"{name}={address}" for name in raw for address in as_texts(raw[name])]
-            if isinstance(raw, dict)
-            else as_texts(raw)
-        )
         found = {}
-        for line in lines:
+        for line in as_texts(raw):
             name, address, *_ = [*re.split("[=:]", line, maxsplit=1), ""]
             try:
                 found[name] = str(ipaddress.ip_address(address.strip(" []")))

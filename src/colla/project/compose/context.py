@@ -68,6 +68,8 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     """An app's known caches, in addition to those that its file excludes from the volume."""
     warnings: tuple[str, ...] = ()
     """What the deploy says about an app's template, before its warnings about the file."""
+    is_file_named: bool = False
+    """Whether the user named the file instead of its directory. As with `-f`, `COMPOSE_FILE` is ignored."""
 
     def keeps_estimate(self, path: str) -> bool:
         """Return whether the deployed value of a setting may be colla's own choice, and not the user's.
@@ -86,11 +88,20 @@ class ComposeValueError(Exception):
 
 
 class ComposeContext:
-    """The inputs of one Compose project that is being read, and the errors and notes found so far."""
+    """The inputs of one Compose project that is being read, and the errors and notes found so far.
+
+    Attributes:
+        requested_path: The file that was named, or found in the directory that was named.
+        root: That file's directory. Reading a path outside needs a grant.
+        path: The first Compose file. It differs from `requested_path` if `COMPOSE_FILE` says so.
+        directory: That file's directory, to which the paths in the files are relative.
+    """
 
     def __init__(self, path: Path, inputs: ComposeInputs) -> None:
+        self.requested_path = path
+        self.root = path.parent.resolve()
         self.path = path
-        self.directory = path.parent.resolve()
+        self.directory = self.root
         self.inputs = inputs
         self.errors: dict[str, None] = {}
         self.warnings: dict[str, None] = dict.fromkeys(inputs.warnings)
@@ -172,7 +183,7 @@ class ComposeContext:
         if confined_to is not None and not path.is_relative_to(confined_to.resolve()):
             raise ComposeValueError(f"{named} is outside the app's own files")
         if confined_to is None and os.path.lexists(path):
-            self.require_grants(request_read(path, self.directory, self.inputs.options.grants))
+            self.require_grants(request_read(path, self.root, self.inputs.options.grants))
         return path
 
     def require_grants(self, requests: Iterable[GrantRequest]) -> None:

@@ -14,9 +14,9 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from colla.model.errors import CollaError, install_hint
+from colla.model.errors import CollaError
 from colla.model.single_sign_on import OIDC_CLIENT_SECRET
-from colla.project.compose import COMPOSE_NAMES
+from colla.project.compose import COMPOSE_NAMES, OVERRIDE_NAMES
 from colla.project.compose.context import (
     EXTENSION_KEY,
     UNKNOWN_KEY_MESSAGE,
@@ -31,7 +31,9 @@ from colla.project.compose.context import (
     parse_bool,
 )
 from colla.project.compose.kept_data import keep_variables
+from colla.project.compose.secret_names import SecretClaim
 from colla.project.compose.variables import ComposeVariables
+from colla.project.compose.yaml_file import RESET_KEYS_MARKER, YamlFile
 from colla.project.grants import require_grants
 
 VALUES_MAX: Final = 200_000
@@ -44,8 +46,22 @@ REPLACED_LIST_KEYS: Final = ("command", "entrypoint", "test")
 """The lists that a later file replaces. All other lists are extended."""
 MAPPING_KEYS: Final = ("environment", "labels", "sysctls", "depends_on", "networks")
 LIST_KEYS: Final = ("env_file", "tmpfs", "volumes", "configs", "secrets")
-RESET_KEYS_MARKER: Final = "x-anew"
-"""A synthetic key that lists the keys of a mapping that are tagged `!reset` or `!override`."""
+NULLABLE_SECTIONS: Final = ("environment", "args", "labels")
+"""The mappings in which a later file's null replaces a value. Elsewhere it changes nothing."""
+SHAPES: Final = {
+    "a list": (
+        (list,),
+        "cap_add cap_drop configs devices expose group_add links ports profiles secrets security_opt volumes"
+        " volumes_from",
+    ),
+    "a list or a mapping": ((list, dict), "depends_on environment extra_hosts labels networks sysctls"),
+    "a list or one value": ((list, str), "dns env_file tmpfs"),
+    "one value": ((str,), "container_name hostname image network_mode restart user working_dir"),
+    "a mapping": ((dict,), "healthcheck logging ulimits"),
+}
+"""What Compose requires of a service's keys: its description -> the types, and the keys."""
+INCLUDED_VALUE_KEY: Final = "x-included-value"
+"""A synthetic key of a secret or config, with the value that its variable has in an included project."""
 
 
 def bad_compose_error(path: Path, why: str) -> CollaError:
@@ -61,6 +77,7 @@ class ComposeLoader:
         self._variables = variables
         self._values_left = VALUES_MAX
         self._parsed: dict[Path, YamlMapping] = {}
+        self._files: dict[Path, YamlFile] = {}
 
     def read(self) -> YamlMapping:
         """Return the merged Compose document, with variables interpolated and profiles applied.
@@ -69,62 +86,107 @@ class ComposeLoader:
             CollaError: `bad_compose` if a file is invalid, or `not_installed` if PyYAML is missing.
         """
         compose_context = self._compose_context
-        path = self._compose_context.path
-        overrides = [
-            f"{path.stem}.override{suffix}" for suffix in (".yaml", ".yml") if path.name in COMPOSE_NAMES
-        ]
         try:
-            found = [
-                compose_context.resolve_path(name)
-                for name in overrides
-                if (compose_context.directory / name).is_file()
-            ][:1]
-            compose_context.resolve_path(path.name)  # The file itself may be a link to another project.
-            document = self._load_project([compose_context.directory / path.name, *found], [], 0)
+            self._add_dotenv(compose_context.root, [])
+            paths = self._choose_files()
+            self._set_project_name(paths)
+            document = self._load_project(paths, compose_context.directory, 0)
             document["services"] = self._select_services(document["services"])
         except ComposeValueError as why:
             require_grants("", compose_context.requests, ())
-            raise bad_compose_error(path, str(why)) from None
-        if found:
-            compose_context.add_note(found[0].name, "this override file is also applied, as in Compose")
+            raise bad_compose_error(compose_context.path, str(why)) from None
+        for path in paths[1:]:
+            compose_context.add_note(path.name, "this override file is also applied, as in Compose")
         return document
 
-    def _load_project(
-        self, paths: list[Path], env_files: list[Path], depth: int, directory: Path | None = None
-    ) -> YamlMapping:
+    def _choose_files(self) -> list[Path]:
+        """Return the files that Compose would merge. The first becomes the context's `path`."""
         compose_context = self._compose_context
-        variables = self._variables
-        if depth > DEPTH_MAX or not paths:
-            raise ComposeValueError("an `include` is circular or names no file")
-        directory = directory or paths[0].parent
-        outer = variables.dotenv
-        usual = compose_context.resolve_path(".env", directory)
-        for path in env_files or ([usual] if usual.is_file() else []):
-            variables.dotenv = variables.dotenv | variables.read_env(path) | outer
+        path = compose_context.path
+        is_named = compose_context.inputs.is_file_named or path.name not in COMPOSE_NAMES
+        if not is_named and (listed := self._variables.read_setting("COMPOSE_FILE")):
+            names = listed.split(self._variables.read_setting("COMPOSE_PATH_SEPARATOR") or os.pathsep)
+            paths = [compose_context.resolve_path(name) for name in names]
+            for name, listed_path in zip(names, paths, strict=True):
+                if not listed_path.is_file():
+                    text = f"COMPOSE_FILE names {name!r}, which is not a file."
+                    raise CollaError("bad_compose", text, "Correct it in .env, or create the file.")
+            first = compose_context.root / names[0]
+            compose_context.path = first
+            compose_context.directory = compose_context.resolve_path(str(first.parent))
+            if compose_context.directory != compose_context.root:
+                self._add_dotenv(compose_context.directory, [])
+            return paths
+        compose_context.resolve_path(path.name)  # The file itself may be a link to another project.
+        overrides = [
+            name
+            for name in (OVERRIDE_NAMES if path.name in COMPOSE_NAMES else ())
+            if (compose_context.root / name).is_file() and (name.startswith(path.stem) or not is_named)
+        ]
+        return [compose_context.root / path.name, *map(compose_context.resolve_path, overrides[:1])]
+
+    def _set_project_name(self, paths: list[Path]) -> None:
+        """Provide `COMPOSE_PROJECT_NAME`, which Compose takes from `name` or from the directory."""
+        compose_context = self._compose_context
+        inputs = compose_context.inputs
+        name = (inputs.confined_to and inputs.options.name) or compose_context.directory.name
+        for path in paths:
+            written = self._interpolate(self._parse(path).get("name"), ("name",))
+            name = as_text(written) or name
+        name = re.sub("[^a-z0-9_-]", "", name.lower()).lstrip("_-")
+        self._variables.built_in["COMPOSE_PROJECT_NAME"] = name
+
+    def _add_dotenv(self, directory: Path, env_files: list[Path]) -> None:
+        """Add the variables of `env_files`, or else of the directory's `.env`, that are not set yet."""
+        found: dict[str, SecretClaim] = {}
+        if not env_files and (directory / ".env").is_file():
+            env_files = [self._compose_context.resolve_path(".env", directory)]
+        for path in env_files:
+            found |= self._variables.read_env(path, {}, {name: claim.value for name, claim in found.items()})
+        self._variables.dotenv = found | self._variables.dotenv
+
+    def _load_project(self, paths: list[Path], directory: Path, depth: int) -> YamlMapping:
         document: YamlMapping = {section: {} for section in SECTIONS}
         for path in paths:
-            raw = self._parse(path)
-            for entry in as_list(self._interpolate(raw.get("include"), ("include",))):
-                entry_value = entry if isinstance(entry, dict) else {"path": entry}
-                files, envs, roots = (
-                    [
-                        compose_context.resolve_path(file_name, directory)
-                        for file_name in as_texts(entry_value.get(key))
-                    ]
-                    for key in ("path", "env_file", "project_directory")
+            for entry in as_list(self._interpolate(self._parse(path).get("include"), ("include",))):
+                included = self._include(
+                    entry if isinstance(entry, dict) else {"path": entry}, directory, depth
                 )
-                included = self._load_project(files, envs, depth + 1, *roots[:1])
                 document = _merge(document, {section: included[section] for section in SECTIONS})
-            document = _merge(document, self._load_file(path, directory))
-        if depth:
-            variables.dotenv = outer
+            document = _merge(document, self._load_file(path, directory, document["services"]))
         return document
 
-    def _load_file(self, path: Path, directory: Path) -> YamlMapping:
+    def _include(self, entry: YamlMapping, directory: Path, depth: int) -> YamlMapping:
+        """Load an included project, whose own `.env` provides the variables that the outer ones lack."""
+        variables = self._variables
+        files, env_files, roots = (
+            [self._compose_context.resolve_path(name, directory) for name in as_texts(entry.get(key))]
+            for key in ("path", "env_file", "project_directory")
+        )
+        if depth >= DEPTH_MAX or not files:
+            raise ComposeValueError("an `include` is circular or names no file")
+        root = roots[0] if roots else files[0].parent
+        outer = variables.dotenv
+        self._add_dotenv(root, env_files)
+        document = self._load_project(files, root, depth + 1)
+        for service in document["services"].values():
+            for name, value in service.get("environment", {}).items():
+                if value is None and name in variables.dotenv:
+                    service["environment"][name] = variables.resolve(name)
+        for declared in (*document["configs"].values(), *document["secrets"].values()):
+            if (name := as_text(as_mapping(declared).get("environment"))) in variables.dotenv:
+                declared[INCLUDED_VALUE_KEY] = variables.resolve(name)
+        variables.dotenv = outer
+        return document
+
+    def _load_file(self, path: Path, directory: Path, merged: YamlMapping) -> YamlMapping:
         raw = self._parse(path)
         raw["services"] = keep_variables(self._compose_context.inputs, raw["services"])
         names = [name for name in raw["services"] if name != RESET_KEYS_MARKER]
         self._variables.scan_services({name: as_mapping(raw["services"][name]) for name in names})
+        for name in () if self._variables.coolify else names:
+            inherited = as_mapping(merged.get(name)) | self._load_base(path, directory, name, 0)
+            self._check_shapes(path, name, inherited)
         extension = raw.get(EXTENSION_KEY)
         if self._compose_context.inputs.options.oidc_redirects or (
             isinstance(extension, dict) and extension.get("oidc_redirects")
@@ -142,6 +204,16 @@ class ComposeLoader:
         found["services"] |= {name: self._load_service(path, directory, name, 0) for name in names}
         return found
 
+    def _check_shapes(self, path: Path, name: str, earlier: YamlMapping) -> None:
+        """Refuse a key of the wrong type. An empty one is fine if it may have a value from another file."""
+        service = as_mapping(self._parse(path)["services"][name])
+        for shape, (types, keys) in SHAPES.items():
+            for key in keys.split():
+                is_inherited = service.get(key) is None and key in earlier
+                if key in service and not isinstance(service[key], types) and not is_inherited:
+                    line = self._files[path].find_line(service, key)
+                    raise bad_compose_error(path, f"`{key}` of {name} in line {line} must be {shape}")
+
     def _load_service(self, path: Path, directory: Path, name: str, depth: int) -> YamlMapping:
         services = self._parse(path)["services"]
         if name not in services or depth > DEPTH_MAX:
@@ -153,16 +225,32 @@ class ComposeLoader:
             entry_value = service.pop(key)
             with self._compose_context.collect_errors(f"{name}.{key}"):
                 service[key] = self._to_long_form(key, entry_value, directory)
-        if not (base := service.pop("extends", None)):
+        if not service.pop("extends", None):
             return service
+        return _merge(self._load_base(path, directory, name, depth), service)
+
+    def _load_base(self, path: Path, directory: Path, name: str, depth: int) -> YamlMapping:
+        """Return the service that `name` extends, or `{}`."""
+        written = as_mapping(self._parse(path)["services"][name]).get("extends")
+        if not (base := self._interpolate(written, (name, "extends"))):
+            return {}
         base = base if isinstance(base, dict) else {"service": base}
         if base.get("file"):
             path = self._compose_context.resolve_path(as_text(base["file"]), directory)
             directory = path.parent
-        return _merge(self._load_service(path, directory, as_text(base.get("service")), depth + 1), service)
+        return self._load_service(path, directory, as_text(base.get("service")), depth + 1)
 
     def _to_long_form(self, key: str, entry_value: Any, directory: Path) -> Any:
+        if key == "extra_hosts" and isinstance(entry_value, dict):
+            return [f"{name}={address}" for name in entry_value for address in as_texts(entry_value[name])]
+        if key == "depends_on" and isinstance(entry_value, list):
+            return {name: {"condition": "service_started"} for name in as_texts(entry_value)}
         if key in MAPPING_KEYS:
+            if isinstance(entry_value, list):  # A variable may hold a whole NAME=VALUE.
+                entry_value = [
+                    pair if "=" in pair else self._variables.reveal_secrets(pair)
+                    for pair in as_texts(entry_value)
+                ]
             return {
                 self._variables.reveal_secrets(name): value for name, value in as_pairs(entry_value).items()
             }
@@ -265,27 +353,20 @@ class ComposeLoader:
             )
         return None
 
-    def _check_limits(self, depth: int) -> None:
-        self._values_left -= 1
+    def _check_limits(self, depth: int, size: int = 1) -> None:
+        self._values_left -= size
         if self._values_left < 0 or depth > DEPTH_MAX or len(self._parsed) > FILES_MAX:
             raise bad_compose_error(self._compose_context.path, "it is too large or too deeply nested")
 
     def _parse(self, path: Path) -> YamlMapping:
-        try:
-            import yaml
-        except ImportError:
-            raise CollaError(
-                "not_installed", "Compose files need PyYAML.", install_hint("container")
-            ) from None
         if path not in self._parsed:
             self._compose_context.compose_files.add(path.resolve())
+            text = self._compose_context.read_text(path)
             try:
-                # The C loader is avoided because deep nesting crashes the process there.
-                node = yaml.compose(self._compose_context.read_text(path), yaml.SafeLoader)
-            except (yaml.YAMLError, RecursionError) as error:
-                why = " ".join(str(error).replace('"<unicode string>", ', "").split())
-                raise bad_compose_error(path, why) from None
-            found = self._to_plain_data(node, 0) if node is not None else {}
+                self._files[path] = YamlFile(text, self._check_limits)
+            except ComposeValueError as why:
+                raise bad_compose_error(path, str(why)) from None
+            found = self._files[path].content or {}
             if not isinstance(found, dict) or not isinstance(found.get("services") or {}, dict):
                 raise bad_compose_error(path, "it has no `services`")
             # Version 1 of the format has its services at the top level.
@@ -296,37 +377,13 @@ class ComposeLoader:
             self._parsed[path] = found | {"services": found.get("services") or {}}
         return self._parsed[path]
 
-    def _to_plain_data(self, node: Any, depth: int) -> Any:
-        """Convert a YAML node to dicts, lists, strings and None."""
-        self._check_limits(depth)
-        if node.id == "sequence":
-            return [self._to_plain_data(child, depth + 1) for child in node.value]
-        if node.id == "scalar":
-            self._values_left -= len(node.value) // 64
-            if "\0" in node.value:
-                raise ComposeValueError("it has a NUL character")
-            if node.tag.endswith(":bool") and node.value.lower() in ("true", "false"):
-                return node.value.lower()
-            return None if node.tag.endswith(":null") else node.value
-        found: YamlMapping = {}
-        for key, value in node.value:
-            if key.tag.endswith(":merge"):
-                for base in as_list(self._to_plain_data(value, depth + 1)):
-                    found = as_mapping(base) | found
-                continue
-            if value.tag in ("!reset", "!override"):
-                found[RESET_KEYS_MARKER] = [*as_texts(found.get(RESET_KEYS_MARKER)), as_text(key.value)]
-            if value.tag != "!reset":
-                found[as_text(key.value)] = self._to_plain_data(value, depth + 1)
-        return found
 
-
-def _merge(base: YamlMapping, later: YamlMapping) -> YamlMapping:
+def _merge(base: YamlMapping, later: YamlMapping, section: str = "") -> YamlMapping:
     found = {key: value for key, value in base.items() if key not in as_texts(later.get(RESET_KEYS_MARKER))}
     for key, value in later.items():
         old = found.get(key)
         if isinstance(value, dict):
-            found[key] = _merge(old if isinstance(old, dict) else {}, value)
+            found[key] = _merge(old if isinstance(old, dict) else {}, value, key)
         elif isinstance(value, list) and isinstance(old, list) and key not in REPLACED_LIST_KEYS:
             taken = [
                 volume["target"]
@@ -339,7 +396,7 @@ def _merge(base: YamlMapping, later: YamlMapping) -> YamlMapping:
                 if not (isinstance(element, dict) and element.get("target") in taken)
             ]
             found[key] = retained + [element for element in value if element not in retained]
-        elif value is not None or not isinstance(old, dict):
+        elif value is not None or old is None or key in REPLACED_LIST_KEYS or section in NULLABLE_SECTIONS:
             found[key] = value
     found.pop(RESET_KEYS_MARKER, None)
     return found

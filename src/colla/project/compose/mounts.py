@@ -39,6 +39,8 @@ from colla.project.compose.context import (
     parse_int,
     parse_size_bytes,
 )
+from colla.project.compose.document import INCLUDED_VALUE_KEY
+from colla.project.compose.secret_names import SecretClaim
 from colla.project.compose.variables import ComposeVariables
 from colla.project.grants import GrantRequest
 from colla.project.volumes import LocalData
@@ -254,8 +256,8 @@ class ComposeMounts:
         external = declared.get("external") or "false"
         if name := as_text((external if isinstance(external, dict) else declared).get("name")):
             return self._variables.reveal_secrets(name)
-        chosen = self._variables.resolve("COMPOSE_PROJECT_NAME") or self._document.get("name")
-        project = self._variables.reveal_secrets(chosen or self._compose_context.directory.name)
+        project = self._variables.reveal_secrets(self._variables.resolve("COMPOSE_PROJECT_NAME") or "")
+        project = project or self._variables.built_in["COMPOSE_PROJECT_NAME"]
         project = re.sub("[^a-z0-9_-]", "", project.lower()).lstrip("_-")
         return f"{project}_{source}" if external == "false" else source
 
@@ -429,14 +431,13 @@ class ComposeMounts:
                 shown, "replaced by each deployment; the program's writes to it are lost"
             )
         if PRIVATE_FILE.fullmatch(path.name) or path in self._compose_context.secret_files:
-            return self._mount_text(
-                mount,
-                self._variables.store_secret(
-                    _to_variable_name(f"file {shown}"), self._compose_context.read_text(path), private=True
-                )
-                or "",
-            )
+            return self._mount_text(mount, self._store_file(f"file {shown}", path))
         return self._mount_content(mount, path)
+
+    def _store_file(self, name: str, path: Path) -> str:
+        origin = Path(self._compose_context.display_path(path)).as_posix()
+        claim = SecretClaim(origin, self._compose_context.read_text(path))
+        return self._variables.store_file_value(_to_variable_name(name), claim, private=True)
 
     def _mount_text(self, mount: ContainerMount, content: str) -> ContainerMount:
         return replace(
@@ -501,19 +502,13 @@ class ComposeMounts:
         path = self._compose_context.resolve_path(declared["file"]) if declared.get("file") else None
         if path is not None and path.is_file():
             self._compose_context.secret_files.add(path)
-            yield self._mount_text(
-                mount,
-                self._variables.store_secret(
-                    _to_variable_name(source), self._compose_context.read_text(path), private=True
-                )
-                or "",
-            )
+            yield self._mount_text(mount, self._store_file(source, path))
         else:
             yield self._mount_text(mount, self._resolve_content(source, declared))
 
     def _resolve_content(self, source: str, declared: YamlMapping) -> str:
         variable = as_text(declared.get("environment")) or _to_variable_name(source)
-        if value := self._variables.resolve(variable):
+        if value := declared.get(INCLUDED_VALUE_KEY) or self._variables.resolve(variable):
             return value
         if re.fullmatch(r"(DB|DATABASE|POSTGRES|MYSQL|MARIADB|MONGO|REDIS)\w*PASS(WORD)?", variable):
             return self._variables.generate(variable)

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import graphlib
 import posixpath
-import re
 import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from fnmatch import fnmatch
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -24,7 +22,6 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
 from colla.files.source_files import copy_tree
-from colla.files.text_files import read_text_file
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.encrypted_variables import OVERHEAD_BYTES, list_values
 from colla.model.errors import CollaError, ErrorDetail
@@ -89,6 +86,7 @@ from colla.project.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.project.compose.nested_keys import note_ignored_keys
 from colla.project.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.project.compose.redis_persistence import describe_redis_loss
+from colla.project.compose.secret_names import SecretClaim
 from colla.project.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.project.deploy_plan import (
     CONTAINER,
@@ -100,6 +98,7 @@ from colla.project.deploy_plan import (
 )
 from colla.project.deploy_source import open_repository
 from colla.project.grants import GrantRequest, request_read, require_grants
+from colla.project.image_context import would_copy
 from colla.project.image_digests import ImagePuller
 from colla.project.image_variants import build_variants, list_image_platforms
 from colla.project.images import (
@@ -210,7 +209,7 @@ def read_project_name(path: Path, inputs: ComposeInputs) -> str:
     compose_context = ComposeContext(path, inputs)
     return inputs.options.name or _choose_name(
         compose_context,
-        ComposeLoader(compose_context, ComposeVariables(compose_context, minimize_secrets=True)).read(),
+        ComposeLoader(compose_context, ComposeVariables(compose_context, {}, minimize_secrets=True)).read(),
     )
 
 
@@ -225,7 +224,7 @@ def _get_title(path: Path) -> str:
 
 
 def _choose_name(compose_context: ComposeContext, document: YamlMapping) -> str:
-    named = as_text(document.get("name")) or _get_title(compose_context.path)
+    named = as_text(document.get("name")) or _get_title(compose_context.requested_path)
     return check_name("service", compose_context.inputs.options.name or require_name(named))
 
 
@@ -237,9 +236,11 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
             `bad_name`, `bad_volume`, `grant_required` or `not_installed`.
     """
     try:
-        reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=False)
+        reader = _ProjectReader(ComposeContext(path, inputs), {}, minimize_secrets=False)
+        if owners := reader.variables.names.find_owners():
+            reader = _ProjectReader(ComposeContext(path, inputs), owners, minimize_secrets=False)
         if len(reader.variables.values.keys() | inputs.stored_secrets.keys()) > SECRETS_MAX:
-            reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=True)
+            reader = _ProjectReader(ComposeContext(path, inputs), owners, minimize_secrets=True)
             why = (
                 f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like "
                 "passwords can be read by every member whose nodes may run it."
@@ -251,10 +252,14 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
 
 
 class _ProjectReader:
-    def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
+    def __init__(
+        self, compose_context: ComposeContext, owners: Mapping[str, SecretClaim], *, minimize_secrets: bool
+    ) -> None:
         self.compose_context = compose_context
         self.inputs = compose_context.inputs
-        self.variables = variables = ComposeVariables(compose_context, minimize_secrets=minimize_secrets)
+        self.variables = variables = ComposeVariables(
+            compose_context, owners, minimize_secrets=minimize_secrets
+        )
         document = ComposeLoader(compose_context, variables).read()
         if len(document["services"]) > PROGRAMS_MAX:
             raise ComposeValueError(f"it has more than {PROGRAMS_MAX} services")
@@ -675,43 +680,21 @@ class _ProjectReader:
                 )
 
 
-def _list_copied(dockerfile: str) -> list[PurePosixPath]:
-    """Return the patterns of what a Dockerfile copies from its build context."""
-    copied = []
-    for line in re.sub(r"\\\r?\n", " ", dockerfile).splitlines():
-        words = [quoted or bare for quoted, bare in re.findall(r'"([^"]{1,999})"|([^\s",\[\]]+)', line)]
-        if words and words[0].upper() in ("COPY", "ADD") and "--from=" not in line:
-            copied += [PurePosixPath(word.lstrip("/")) for word in words[1:-1]]
-    return copied
-
-
 def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iterator[GrantRequest]:
     """Yield a request for each data directory that a `COPY` or an `ADD` would put into an image."""
     if image.context is None or image.repository is not None:
         return
-
-    def read(*paths: Path) -> str:
-        return next((read_text_file(path, "replace") for path in paths if path.is_file()), "")
-
     context = image.context
-    recipe = image.dockerfile
-    names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
-    copied = _list_copied(recipe if isinstance(recipe, str) else read(*(context / name for name in names)))
-    lines = read(context / ".containerignore", context / ".dockerignore").splitlines()
-    ignored = [line.strip().removeprefix("**/").removeprefix("./").strip("/") for line in lines]
-    ignored = [pattern.removesuffix("/**").removesuffix("/*") for pattern in ignored]
+    usual = (context / name for name in DOCKERFILE_NAMES[::-1] if (context / name).is_file())
+    dockerfile = image.dockerfile or next(usual, "")
     for local_data in data:
-        if local_data.path and context in local_data.path.parents and has_entries(local_data.path):
-            inner = local_data.path.relative_to(context)
-            is_copied = any(all(map(fnmatch, inner.parts, source.parts, strict=False)) for source in copied)
-            if is_copied and not any(
-                fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
-            ):
-                text = (
-                    f"let the build copy {local_data.name} into an image that allowed nodes can read (to "
-                    f"prevent that, add {inner.as_posix()} to .dockerignore)"
-                )
-                yield GrantRequest(f"read:{local_data.name}", text)
+        path = local_data.path
+        if path and context in path.parents and has_entries(path) and would_copy(context, dockerfile, path):
+            text = (
+                f"let the build copy {local_data.name} into an image that allowed nodes can read (to prevent "
+                f"that, add {path.relative_to(context).as_posix()} to .dockerignore, as its last line)"
+            )
+            yield GrantRequest(f"read:{local_data.name}", text)
 
 
 @contextmanager

@@ -14,9 +14,9 @@ Invariants:
 from __future__ import annotations
 
 import base64
-import hashlib
 import hmac
 import json
+import os
 import re
 import secrets
 import string
@@ -26,10 +26,12 @@ from pathlib import Path
 from typing import Final
 
 from colla.api.dashboard import AppVariable
-from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_placeholder
+from colla.model.errors import CollaError
+from colla.model.service import SECRET_PLACEHOLDER, secret_placeholder
 from colla.model.service_settings import ENV_PREFIX
 from colla.project.compose.context import ComposeContext, ComposeValueError, YamlMapping, as_pairs
-from colla.project.dotenv import parse_dotenv
+from colla.project.compose.secret_names import SecretClaim, SecretNames, to_secret_name
+from colla.project.dotenv import DotenvEntry, parse_dotenv
 
 NESTED_MAX: Final = 16
 BRACES_MAX: Final = 32
@@ -59,6 +61,7 @@ _APP_SECRET_KEY: Final = re.compile(
 _REFERENCE: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)(:?[-?+]|(?=\}))|(\{))", re.ASCII)
 _SHELL_DEFAULTS: Final = {"PWD": ".", "HOME": "~"}
 """The values of shell variables that commonly start volume paths."""
+_NO_CLAIM: Final = SecretClaim("", None)
 
 
 def looks_private(name: str, value: str = "") -> bool:
@@ -68,13 +71,6 @@ def looks_private(name: str, value: str = "") -> bool:
     return bool(
         _PRIVATE.search(name) or GENERATED_VARIABLE.fullmatch(name) or re.search(r"://[^/@:]*:[^/@]+@", value)
     )
-
-
-def to_secret_name(name: str) -> str:
-    """Return a valid secret name for a variable. An invalid name is sanitized and gets a hash as a suffix."""
-    if is_secret_name(name):
-        return name
-    return f"_{re.sub('[^A-Za-z0-9]', '_', name)[:38]}_{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 
 class ComposeVariables:
@@ -87,9 +83,13 @@ class ComposeVariables:
         values: The secrets found so far, by name. A value is None if the group stores it and this node cannot
             decrypt it.
         prompts: The variables that the user can or must set.
+        dotenv: The values from the `.env` files of the project that is being loaded, which may be included.
+        built_in: The values that Compose or a shell would provide.
     """
 
-    def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
+    def __init__(
+        self, compose_context: ComposeContext, owners: Mapping[str, SecretClaim], *, minimize_secrets: bool
+    ) -> None:
         self._compose_context = compose_context
         self._explicit = compose_context.inputs.options.env
         self._stored = compose_context.inputs.stored_secrets
@@ -100,7 +100,11 @@ class ComposeVariables:
         self._internal_passwords: set[str] = set()
         self._expanding: list[str] = []
         self.coolify = compose_context.inputs.from_catalog
-        self.dotenv: dict[str, str] = {}
+        self._private: set[str] = set()
+        self._parts: dict[str, list[str]] = {}
+        self.names = SecretNames(self._stored, owners)
+        self.dotenv: dict[str, SecretClaim] = {}
+        self.built_in = dict(_SHELL_DEFAULTS)
         self.values: dict[str, str | None] = {}
         self.generated: list[str] = []
         self.prompts: dict[str, AppVariable] = {}
@@ -161,26 +165,69 @@ class ComposeVariables:
         """Make `resolve` generate a password for the variable `name` if it has no value."""
         self._internal_passwords.add(name)
 
-    def read_env(self, path: Path, *, raw: bool = False) -> dict[str, str]:
+    def read_env(
+        self, path: Path, own: Mapping[str, str], earlier: Mapping[str, str | None], *, raw: bool = False
+    ) -> dict[str, SecretClaim]:
         """Return the plaintext values of an env file. With `raw`, quotes and variables are not interpreted.
+
+        As in Compose, a variable in a value is that of the project, else of the container's `own`
+        environment, else of an earlier line, else of the `earlier` files.
 
         Raises:
             ComposeValueError: The file cannot be read or has an invalid variable.
+            CollaError: `bad_compose` if a line is malformed.
         """
         self._compose_context.secret_files.add(path)
-        content = self._compose_context.read_text(path).replace("\r\n", "\n")
-        if raw:
-            return dict(re.findall(r"^([^#=\s]+)=(.*)", content, re.MULTILINE))
-        found: dict[str, str] = {}
+        content = self._compose_context.read_text(path)
+        shown = Path(os.path.relpath(path, self._compose_context.root)).as_posix()
+        found: dict[str, SecretClaim] = {}
 
-        def earlier(name: str) -> str | None:
-            return found.get(name) if name in found and name not in self._explicit else self.resolve(name)
+        def look_up(name: str) -> str | None:
+            inherited = self.dotenv.get(name)
+            if self._is_given(name):
+                return self.resolve(name)
+            if inherited:
+                return inherited.value if inherited.origin == f"{shown}:{name}" else self.resolve(name)
+            if name in own:
+                return own[name]
+            if name in found:
+                return found[name].value
+            if name in earlier:
+                return earlier[name]
+            # What an earlier deploy has stored for a later line must not flow back into the file.
+            return None if name in assigned else self.resolve(name)
 
-        for name, resolve, interpolate in parse_dotenv(content):
-            found[name] = (
-                self.reveal_secrets(self._interpolate(resolve, earlier, 0)) if interpolate else resolve
-            )
+        try:
+            entries = _parse_raw_env(content) if raw else parse_dotenv(content, shown)
+        except CollaError as error:
+            raise CollaError("bad_compose", error.message, error.hint) from None
+        assigned = {entry.name for entry in entries if entry.value is not None}
+        for name, text, interpolate, line in entries:
+            try:
+                if text is None:
+                    text = look_up(name)
+                elif interpolate:
+                    text = self._interpolate(text, look_up, 0)
+                if text is not None:
+                    found[name] = SecretClaim(f"{shown}:{name}", self.reveal_secrets(text))
+            except ComposeValueError as why:
+                raise ComposeValueError(f"line {line} of {shown}: {why}") from None
         return found
+
+    def read_setting(self, name: str) -> str:
+        """Return one of Compose's own variables from a flag or `.env`, and never from an earlier `.env`.
+
+        Raises:
+            ComposeValueError: This node cannot decrypt the value of an earlier flag.
+        """
+        if self._is_given(name):
+            return self.reveal_secrets(self.resolve(name) or "")
+        return self.dotenv.get(name, _NO_CLAIM).value or ""
+
+    def _is_given(self, name: str) -> bool:
+        return (
+            name in self._explicit or ENV_PREFIX + name in self._compose_context.inputs.previous_origins.flags
+        )
 
     def interpolate(self, raw_text: str) -> str:
         """Expand `$NAME`, `${NAME:-default}` and similar references in a text from a Compose file.
@@ -200,8 +247,7 @@ class ComposeVariables:
             end = _find_closing_brace(raw_text, use.end()) if use[3] else use.end()
             if use[5] or (use[3] and end == len(raw_text)):
                 raise ComposeValueError(
-                    f"{raw_text[use.start() :][:30]!r} is not a valid variable reference (write $$ for a "
-                    "literal dollar sign)"
+                    "it has a `${` that starts no valid variable reference (write $$ for a dollar sign)"
                 )
             rest = raw_text[use.end() : end]
             value = use[1] or self._expand_variable(use[2] or use[3], use[4] or "", rest, value_of, depth + 1)
@@ -281,18 +327,58 @@ class ComposeVariables:
         Resolving an unset password variable may generate a random secret for it.
         """
         self.referenced.add(name)
-        found = self.store_secret(name, self.dotenv.get(name))
+        stored_name = self._assign_name(name)
+        found = self._store_secret(
+            stored_name,
+            self.dotenv.get(name, _NO_CLAIM).value,
+            private=looks_private(name) and stored_name != name,
+        )
         if found:
             return found
         if ADDRESS_VARIABLE.fullmatch(name):
             return f"\0{name}\0"
-        if GENERATED_VARIABLE.fullmatch(name) or (
-            name in self._internal_passwords and name not in self._defaults
-        ):
+        if self._is_generated(name):
             return self.generate(name)
-        return _SHELL_DEFAULTS.get(name) if found is None else found
+        return self.built_in.get(name) if found is None else found
 
-    def store_secret(self, name: str, file_value: str | None, *, private: bool = False) -> str | None:
+    def _is_generated(self, name: str) -> bool:
+        is_internal = name in self._internal_passwords and name not in self._defaults
+        return is_internal or GENERATED_VARIABLE.fullmatch(name) is not None
+
+    def _assign_name(self, name: str) -> str:
+        """Return the name under which the current project's variable is stored. A flag sets it for all."""
+        if self._is_given(name):
+            return name
+        claim = self.dotenv.get(name) or SecretClaim("", "" if self._is_generated(name) else None)
+        return self._claim_name(name, claim, "")
+
+    def _claim_name(self, name: str, claim: SecretClaim, container: str) -> str:
+        assigned = self.names.assign(name, claim, container)
+        shared = to_secret_name(name)
+        own = to_secret_name(assigned)
+        if claim.value and own not in self._stored and shared in self._stored and looks_private(name):
+            text = (
+                f"{claim.origin} is stored as {own}, apart from {shared}. If a database was created with the "
+                f"value of {shared}, give that with `colla secret set SERVICE {own}`."
+            )
+            self._compose_context.warnings[text] = None
+        return assigned
+
+    def store_file_value(
+        self, name: str, claim: SecretClaim, container: str = "", *, private: bool = False
+    ) -> str:
+        """Store a value from an `env_file` or a secret file, and return a placeholder or the plain value.
+
+        Args:
+            name: The secret's name, unless another value has it.
+            container: The container that reads the value.
+            private: Treat the value as a password even if its name does not look like one.
+        """
+        assigned = self._claim_name(name, claim, container)
+        private = private or (assigned != name and looks_private(name))
+        return self._store_secret(assigned, claim.value, private=private) or ""
+
+    def _store_secret(self, name: str, file_value: str | None, *, private: bool = False) -> str | None:
         """Choose the value of the variable `name`, and add it to the service's secrets if it should be one.
 
         A value that the user passed for this deployment wins. Next comes a password stored by an earlier
@@ -338,6 +424,8 @@ class ComposeVariables:
         ):
             return value
         self.values[key] = value
+        if private:
+            self._private.add(key)
         return secret_placeholder(key)
 
     def store_explicit(self, name: str, value: str | None) -> str | None:
@@ -349,7 +437,7 @@ class ComposeVariables:
             A placeholder that stands for the secret, "" for an empty value, or None if there is no value.
         """
         self._explicit = self._explicit | ({} if value is None else {name: value})
-        return self.store_secret(name, None, private=True)
+        return self._store_secret(name, None, private=True)
 
     def generate(self, name: str) -> str:
         """Generate a random password or key for the variable `name`, and add it to the service's secrets.
@@ -368,9 +456,10 @@ class ComposeVariables:
             value = _sign_jwt(role, self.reveal_secrets(self.interpolate("$SERVICE_PASSWORD_JWT")))
         else:
             value = _generate_random(kind, length)
-        self.values[to_secret_name(name)] = value
-        self.generated.append(to_secret_name(name))
-        return secret_placeholder(to_secret_name(name))
+        key = to_secret_name(self._assign_name(name))
+        self.values[key] = value
+        self.generated.append(key)
+        return secret_placeholder(key)
 
     def reveal_secrets(self, raw_text: str) -> str:
         """Return the text with its secret placeholders replaced by their plaintext values.
@@ -389,18 +478,47 @@ class ComposeVariables:
 
         return SECRET_PLACEHOLDER.sub(resolve, raw_text)
 
-    def reveal_multiword_values(self, line: str) -> str:
-        """Put variable values that contain spaces back into a command `line`, before it is split.
+    def reveal_for_splitting(self, key: str, deployed: str) -> str:
+        """Return the text that a secret adds to a command line: its value, or a placeholder to keep it whole.
 
-        Variables that are stored as secrets appear as one-word placeholders, so the split would otherwise
-        differ from Compose's. Values that look like passwords stay hidden.
+        Args:
+            deployed: The container's current command. A password that is whole there stays whole.
+        Raises:
+            ComposeValueError: This node cannot decrypt a secret that an earlier deploy has split.
         """
+        placeholder = secret_placeholder(key)
+        value = self.values.get(key)
+        if value is None and to_secret_name(f"{key}_PART_1") not in self._stored:
+            return placeholder
+        if value and placeholder in deployed and looks_private(key) and not value.startswith("-"):
+            return placeholder
+        return self.reveal_secrets(placeholder)
 
-        def words(mark: re.Match[str]) -> str:
-            value = self.values.get(mark[1]) or ""
-            return value if " " in value and not looks_private(f"{mark[1]} {value}", value) else mark[0]
+    def conceal_part(self, key: str, part: str) -> str:
+        """Return what stands for a part of a secret in a command. A part of a private one is a secret too."""
+        value = self.values.get(key)
+        if value is None or part in (value, secret_placeholder(key)):
+            return secret_placeholder(key)
+        if key not in self._private and not looks_private(f"{key} {value}", value):
+            return part
+        parts = self._parts.setdefault(key, [])
+        if part not in parts:
+            parts.append(part)
+        part_key = to_secret_name(f"{key}_PART_{parts.index(part) + 1}")
+        self.values[part_key] = part
+        return secret_placeholder(part_key)
 
-        return SECRET_PLACEHOLDER.sub(words, line)
+
+def _parse_raw_env(content: str) -> list[DotenvEntry]:
+    """Return the entries of an `env_file` with `format: raw`."""
+    entries = []
+    for line, text in enumerate(re.split(r"\r\n?|\n", content), 1):
+        name, equals, value = text.lstrip().partition("=")
+        if (name or equals) and not name.startswith("#"):
+            if not re.fullmatch(r"\S+", name):
+                raise ComposeValueError(f"line {line} of a raw file is not in the form NAME=VALUE")
+            entries.append(DotenvEntry(name, value if equals else None, False, line))
+    return entries
 
 
 def _find_closing_brace(raw_text: str, at: int) -> int:
