@@ -81,6 +81,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_deploy_diagnosis.py",
         "tests/cluster/test_example_packages.py",
     ),
+    "generators": ("tests/cluster/test_generated_projects.py",),
     "internet": ("tests/cluster/test_internet.py", "tests/cluster/test_internet_floods.py"),
     "homes": (
         "tests/cluster/test_homes.py",
@@ -195,6 +196,7 @@ For a part without prefixes, `.ci/nightly` runs a command of its own.
 
 PERMITTED_SKIPS = {
     "conformance check does not apply": "The environment declares that it lacks the feature under test.",
+    "COLLA_STARTERS": "Three project generators need GitHub, which only the workflow is sure to reach.",
     "COLLA_TEMPLATES": "The app catalog is third-party data that is not in the repository.",
 }
 """Text in the reason of a skip -> why that skip is acceptable."""

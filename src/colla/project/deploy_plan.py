@@ -61,6 +61,7 @@ from colla.model.service_settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SI
 from colla.model.text import PLAIN_BYTES_MIN
 from colla.platforms import quote_argument
 from colla.project.build import blank_denied_files, copy_project_files, run_build
+from colla.project.built_servers import list_server_variables
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.frameworks import (
     MIB,
@@ -272,7 +273,7 @@ def stage_plan(
         )
     require_grants(plan.specification.name, _request_build(plan), plan.options.grants)
     if plan.build is not None:
-        path = run_build(path, plan.build, plan.specification.name, report)
+        path = run_build(path, plan.build, plan.specification, report)
     environment = plan.specification.environment
     review = ProjectReview()
     data = [local_data.path for local_data in plan.data if local_data.path]
@@ -904,6 +905,8 @@ def _complete_plan(
     if program and (root := find_document_root(path, specification.command)):
         specification = replace(specification, env=SERVER_VARIABLES | specification.env)
         recipe = replace(recipe, extra_files=recipe.extra_files | render_ini(root), memory_bytes=256 * MIB)
+    if program:
+        specification = replace(specification, env=list_server_variables(path) | specification.env)
     if program and not content.has_vendored_packages:
         packages = find_package_requirements(
             path, content.top_level, settings.python, recipe.framework, recipe.server

@@ -20,6 +20,8 @@ import msgspec
 from colla.files.text_files import read_table, read_text_file, read_text_head
 from colla.model.errors import CollaError
 from colla.model.service import PROCESS_NAME_PATTERN
+from colla.project.built_servers import detect_built_server
+from colla.project.own_package import read_own_package
 from colla.project.php_router import ROUTER_NAME, render_router
 
 MIB: Final = 1 << 20
@@ -32,10 +34,14 @@ class BuildSteps(msgspec.Struct, frozen=True):
 
     Attributes:
         output: The directory in which the build usually writes a static site. Empty for a program.
+        server: The file that the build must write, because the start command runs it, or "".
+        variables: What the build needs besides the service's variables.
     """
 
     commands: tuple[tuple[str, ...], ...]
     output: str = ""
+    server: str = ""
+    variables: dict[str, str] = {}
 
 
 class RunRecipe(msgspec.Struct, frozen=True):
@@ -90,6 +96,7 @@ def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
         or [*_detect_site_generators(top_level)][:1]
         or programs
         or found
+        or ([] if "index.html" in top_level else _detect_package_scripts(directory))
     )
 
 
@@ -239,6 +246,15 @@ def _detect_python(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
     ]
 
 
+def _detect_package_scripts(directory: Path) -> list[RunRecipe]:
+    """Return a recipe for the script that is named like the project's package, or else for each script."""
+    package = read_own_package(directory)
+    if package is None:
+        return []
+    names = [package.name] if package.name in package.scripts else package.scripts
+    return [RunRecipe(shlex.quote(name), f"the script {name} of pyproject.toml") for name in names]
+
+
 def _list_sources(directory: Path, suffix: str) -> list[Path]:
     found = (path for place in ("", "*/", "src/*/") for path in sorted(directory.glob(f"{place}*.{suffix}")))
     paths = (path.relative_to(directory) for path in found if not path.name.startswith(("test_", "conftest")))
@@ -369,6 +385,14 @@ def _detect_node(directory: Path, top_level: frozenset[str]) -> Iterator[RunReci
         yield RunRecipe(start, "package.json", start.startswith("node "), build, memory_bytes=memory_bytes)
     elif name := next((name for name in names if _starts_server(read_text_head(directory / name))), ""):
         yield RunRecipe(f"node {shlex.quote(name)}", name, True, build, memory_bytes=256 * MIB)
+    elif builds and (server := detect_built_server(directory, builds)):
+        variables = {}
+        if server.needs_adapter:
+            # With this variable, adapter-auto chooses the Node.js adapter, and installs it if it is missing.
+            variables = {"GCP_BUILDPACKS": "1", "npm_config_save": "false"}
+        build = BuildSteps(commands, server=server.entry, variables=variables)
+        line = f"node {shlex.quote(server.entry)}"
+        yield RunRecipe(line, server.framework, True, build, memory_bytes=256 * MIB)
     elif builds and (SITE_BUILD_TOOL.search(builds) or "index.html" not in top_level):
         output = "build" if "react-scripts" in builds or "docusaurus" in builds else "dist"
         yield RunRecipe("", f"{tool} run build", True, BuildSteps(commands, output))

@@ -92,6 +92,14 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
     """
     if service is None:
         return plan_deploy(path, options)
+    plan = _plan_with_flags(path, options, service)
+    # A variable that `colla env unset` has removed stays away from the build too.
+    removed = {*service.origins.flags} - {*plan.options.list_flags(), *options.unset}
+    env = {name: value for name, value in plan.specification.env.items() if ENV_PREFIX + name not in removed}
+    return replace(plan, specification=replace(plan.specification, env=env)) if plan.build else plan
+
+
+def _plan_with_flags(path: Path, options: DeployOptions, service: DeployedService) -> DeployPlan:
     options = recall_directory_options(path, options, service)
     deployed = service.specification
     if (

@@ -35,6 +35,7 @@ from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
 from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, read_lock, write_lock
 from colla.project.grants import BUILD, request_build, require_grants
+from colla.project.own_package import normalize_name, read_own_package, write_editable_wheel
 from colla.project.requirement_sources import (
     BUILD_BLOCKER,
     make_resolver_environment,
@@ -200,7 +201,7 @@ def find_package_requirements(
             f"The project uses {framework}, but has no requirements.txt or .venv that lists its packages.",
             "In an environment where it runs, execute: python3 -m pip freeze > requirements.txt",
         )
-    if not source and not server:
+    if not source and not server and read_own_package(directory) is None:
         return None
     return PackageRequirements(
         source, tuple(_list_targets(settings)), (server,) if server else (), settings=settings
@@ -340,7 +341,8 @@ def bundle_wheels(
 
             resolve = partial(_resolve, uv, directory, source, requirements, target, Path(temporary))
             packages = _choose_packages(resolve, provide, requirements, remarks.append)
-            return write_lock([_fetch(*package, wheelhouse, fetched, report) for package in packages])
+            wheels = [_fetch(*package, wheelhouse, fetched, report) for package in packages]
+            return write_lock([*wheels, *_bundle_own_package(directory, wheels, wheelhouse, fetched)])
 
         remarks += [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
         # The user is not asked for a further grant only for the sake of an optional target.
@@ -357,6 +359,17 @@ def bundle_wheels(
     megabytes = sum(fetched.values()) / 1e6
     summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
     return summary + "".join(dict.fromkeys(remarks))
+
+
+def _bundle_own_package(
+    directory: Path, wheels: list[LockedWheel], wheelhouse: Path, fetched: dict[str, int]
+) -> Iterator[LockedWheel]:
+    """Yield the wheel of the project itself, if it is a package and its requirements do not list it."""
+    package = read_own_package(directory)
+    if package and all(normalize_name(wheel.name) != normalize_name(package.name) for wheel in wheels):
+        wheel = write_editable_wheel(package, directory, wheelhouse)
+        fetched[wheel.file] = (wheelhouse / wheel.file).stat().st_size
+        yield wheel
 
 
 def _choose_packages(
