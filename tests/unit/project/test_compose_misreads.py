@@ -76,6 +76,7 @@ def shop(tmp_path: Path) -> Deployer:
         ("services: {}\n", "line 4 .*`services` of line 1"),
         ("    ports: '80:80'\n", "`ports` of web in line 4 must be a list"),
         ("\tuser: me\n", "line 4 is indented with a tab"),
+        ("    user:\xa0me\n    init: true\n", "line 4 has a no-break space"),
         ("    user: \x1b\n", "line 4 has a control character"),
     ],
 )

@@ -156,5 +156,8 @@ def _describe_error(error: Any, text: str) -> str:
     line = error.problem_mark.line + 1
     if re.match(r" *+\t", "".join(text.split("\n")[line - 1 : line])):
         return f"line {line} is indented with a tab, where YAML allows only spaces"
+    if found := re.search("(?m)(?:^|[ :-])\xa0", "\n".join(text.split("\n")[:line])):
+        line = text.count("\n", 0, found.end()) + 1
+        return f"line {line} has a no-break space, where YAML needs an ordinary one"
     start = f" ({error.context} from line {error.context_mark.line + 1})" if error.context_mark else ""
     return f"line {line}: {error.problem}{start}"
