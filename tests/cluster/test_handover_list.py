@@ -98,9 +98,10 @@ async def test_a_receiver_accepts_one_list_and_is_led_through_the_rest(nodes: li
     assert not await list_findings(receiver, "backup_needed")
     (device,) = await list_findings(receiver, "device_lost_access")
     assert await list_findings(administrator, "device_lost_access")
-    await follow_advice(receiver, device, "--no-lan-gateway")
+    await follow_advice(receiver, device, "--all", "--yes")
     assert not await list_findings(receiver, "device_lost_access")
-    assert (await receiver.ask(Client.list_tokens))[-1].services == ("blog",)
+    (adopted,) = [token for token in await receiver.ask(Client.list_tokens) if token.status == "valid"]
+    assert (adopted.services, adopted.member) == (("blog",), RECEIVER)
 
     (orphaned,) = await list_findings(administrator, "domain_owner_left")
     await follow_advice(administrator, orphaned)

@@ -226,8 +226,8 @@ class AuditEntry(msgspec.Struct, frozen=True):
     Attributes:
         at_s: When it happened (Unix time), by the clock of `node`.
         kind: `group_created`, `joined`, `role_changed`, `member_removed`, `left`, `node_removed`,
-            `invite_revoked`, `token_created`, `token_renewed`, `token_revoked`, `exec` or
-            `secret_keys_shared`.
+            `invite_revoked`, `token_created`, `token_changed`, `token_renewed`, `token_adopted`,
+            `token_revoked`, `exec` or `secret_keys_shared`.
         text: The description for people.
         node: The node that recorded the entry. Other nodes cannot verify that what it reports is true.
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from colla.model.findings import Finding
+from colla.model.token_scope import TokenAccess
 
 
 class TokenCreateRequest(msgspec.Struct, frozen=True):
@@ -12,14 +13,18 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         name: A label for the token's holder.
-        services: The services that the token may access. If empty, it may access all, including future ones,
-            except while their audience is restricted. With `dashboard`, there is no exception.
+        services: The services that the token may access. If this and `access` are empty, it is
+            `all_services`.
         ttl_s: The token's lifetime in seconds. Without one, it lasts until it has not been used for 90 days.
         personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
         operator_domain: A domain at which the token may also make changes in the dashboard. The caller must
             own it, and only the caller's nodes may ever have been its gateways. It implies `dashboard`.
         dashboard: Whether the token also opens the dashboard, read-only, at the group's domains. Such a token
             must be personal and for all services.
+        all_services: Whether it also opens all other services, including future ones, except while their
+            audience is restricted. With `dashboard`, there is no exception.
+        read_only: Whether it may only read, except where `access` says otherwise.
+        access: What it may do at single services, by name: `read`, `write`, or `none` for an exception.
     """
 
     name: str
@@ -28,6 +33,31 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
+    all_services: bool = False
+    read_only: bool = False
+    access: dict[str, TokenAccess] = {}
+
+
+class TokenChangeRequest(msgspec.Struct, frozen=True):
+    """A request to change what an access token may do. The fields apply in order, and the rest stays.
+
+    Attributes:
+        all_services: Whether it opens all services without a restricted audience, including future ones.
+        read_only: Whether it may only read, at every service that it opens.
+        others: What it may do at the services without a restricted audience that it has no setting for.
+        access: What it may do at single services, by name. `null` treats one like all other services.
+    """
+
+    all_services: bool | None = None
+    read_only: bool | None = None
+    others: TokenAccess | None = None
+    access: dict[str, TokenAccess | None] = {}
+
+
+class TokenAdoptionRequest(msgspec.Struct, frozen=True):
+    """A request to continue the access tokens of former members that have these full IDs."""
+
+    ids: tuple[str, ...]
 
 
 class AccessTokenInfo(msgspec.Struct, frozen=True):
@@ -35,8 +65,8 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         name: A label for the token's holder.
-        member: The member who created the token.
-        services: The services that the token may access. Empty means what it does in `TokenCreateRequest`.
+        member: The member who created the token, or who has adopted it.
+        services: The services that the token may access. It is empty unless `others` is `none`.
         status: `valid`, `expired`, `revoked`, `suspended`, `void` or `too_new`. A token is suspended if the
             node that created or last renewed it was removed. It is void if its member was, or if two nodes
             claim to have created it. One that is too new works only on nodes with a newer colla.
@@ -45,6 +75,10 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         dashboard: Whether the token opens the dashboard.
         sliding: Whether each use puts `expires_at_s` off.
         used_at_s: When a gateway last reported its use, or 0. The true time can be up to an hour later.
+        others: What it may do at the services that have no restricted audience and are not in `access`.
+        access: What it may do at single services, by name.
+        adopted_from: The member who created the token, if another has adopted it.
+        is_adoptable: Whether this node's member may adopt it. Its access is then what it would get.
     """
 
     id: str
@@ -58,14 +92,23 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     dashboard: bool = False
     sliding: bool = False
     used_at_s: float = 0.0
+    others: TokenAccess = "write"
+    access: dict[str, TokenAccess] = {}
+    adopted_from: str = ""
+    is_adoptable: bool = False
 
     def describe_scope(self) -> str:
         """Return what the token opens, as a phrase such as `all services and the read-only dashboard`."""
         if self.operator_domain:
             return f"all services and the dashboard with changes at {self.operator_domain}"
-        if self.dashboard:
-            return "all services and the read-only dashboard"
-        return ", ".join(self.services) or "all services without a restricted audience"
+        suffixes = {"read": " (read-only)", "write": " (read and write)" if self.others == "read" else ""}
+        access = self.access or dict.fromkeys(self.services, "write")
+        parts = [name + suffixes[level] for name, level in access.items() if level != "none"]
+        if self.others != "none" and not self.services:
+            everything = "all services" if self.dashboard else "all services without a restricted audience"
+            parts.insert(0, everything + (suffixes["read"] if self.others == "read" else ""))
+            parts += [f"but not {name}" for name, level in access.items() if level == "none"]
+        return (", ".join(parts) or "nothing") + (" and the read-only dashboard" if self.dashboard else "")
 
 
 class AccessLink(msgspec.Struct, frozen=True):
@@ -97,6 +140,7 @@ class TokenCreateResponse(msgspec.Struct, frozen=True):
         link: A URL that logs a browser in with the token.
         addresses: The URL of each accessible service, by service name.
         links: The ways to use the token: at the group's domains, and on this node's LAN and VPNs.
+        findings: Where the token's limits may not hold, and which nodes refuse it.
     """
 
     token: AccessTokenInfo
@@ -104,6 +148,20 @@ class TokenCreateResponse(msgspec.Struct, frozen=True):
     link: str
     addresses: dict[str, str]
     links: tuple[AccessLink, ...] = ()
+    findings: tuple[Finding, ...] = ()
+
+
+class TokenChangeResponse(msgspec.Struct, frozen=True):
+    """Access tokens that were just changed or adopted.
+
+    Attributes:
+        durable_nodes: The number of nodes that have stored that durably.
+        findings: Where the tokens' limits may not hold, and which nodes refuse them.
+    """
+
+    tokens: tuple[AccessTokenInfo, ...]
+    durable_nodes: int
+    findings: tuple[Finding, ...] = ()
 
 
 class TokenRevokeResponse(msgspec.Struct, frozen=True):

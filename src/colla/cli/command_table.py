@@ -105,6 +105,8 @@ COMMANDS = {
     "domain unbind": "domains.unbind_host",
     "token create": "tokens.create_token",
     "token ls": "tokens.list_tokens",
+    "token set": "token_access.change_token",
+    "token adopt": "token_access.adopt_tokens",
     "token renew": "tokens.renew_token",
     "token revoke": "tokens.revoke_token",
     "node ls": "nodes.list_nodes",

@@ -19,6 +19,7 @@ from colla.cli.output import (
     parse_period,
     shorten_id,
 )
+from colla.cli.token_access import ReadOption, RemoveOption, WriteOption, collect_access
 from colla.client.client import Client
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.text import ELSEWHERE
@@ -55,6 +56,20 @@ async def create_token(
             autocompletion=complete_services,
         ),
     ] = None,
+    all_services: Annotated[
+        bool,
+        typer.Option(
+            "--all",
+            help="Besides the services that you name, it opens all without a restricted audience, also later "
+            "ones.",
+        ),
+    ] = False,
+    read_only: Annotated[
+        bool, typer.Option("--read-only", help="It may only read, except where you pass --write.")
+    ] = False,
+    read: ReadOption = None,
+    write: WriteOption = None,
+    remove: RemoveOption = None,
     expires: Annotated[
         str | None,
         typer.Option(
@@ -89,6 +104,7 @@ async def create_token(
     Examples:
         colla token create my-phone --personal
         colla token create grandma photos calendar --expires 2w
+        colla token create grandpa --all --read-only --write calendar
         colla token create my-phone --operate anna.example
     """
     ttl_s = None if expires is None else parse_option(parse_period, expires, "--expires")
@@ -96,11 +112,13 @@ async def create_token(
     request = TokenCreateRequest(
         name, tuple(services or ()), ttl_s, personal or dashboard, operator_domain, dashboard
     )
+    access = collect_access(read, write, remove)
+    request = replace(request, all_services=all_services, read_only=read_only, access=access)
     async with context.open_client() as client:
         # A mistyped name must fail before the gateway opens.
-        named = [await client.get_service(service) for service in request.services]
+        named = [await client.get_service(service) for service in (*request.services, *access)]
         if lan_gateway is None and not dashboard:
-            chosen = named or await client.list_services()
+            chosen = await client.list_services() if all_services or remove or not named else named
             lan_gateway = not (chosen and all(service.sign_in_page for service in chosen))
         if lan_gateway:
             await offer_lan_gateway(context.out, client)
@@ -120,6 +138,7 @@ async def create_token(
     # The QR code would push earlier lines off the screen.
     for link in response.links:
         context.out.warn(*link.findings)
+    context.out.warn(*response.findings)
 
 
 def _describe_lifetime(token: AccessTokenInfo) -> str:
@@ -183,7 +202,8 @@ async def list_tokens(
     """
     async with context.open_client() as client:
         tokens = await client.list_tokens()
-    found = [item for item in tokens if include_all or item.status in ("valid", "suspended", "too_new")]
+    shown = ("valid", "suspended", "too_new")
+    found = [item for item in tokens if include_all or item.is_adoptable or item.status in shown]
     context.out.print_rows(
         found,
         ("TOKEN", "NAME", "STATUS", "SERVICES", "LAST USED", "EXPIRES", "CREATED BY", "USER"),
@@ -196,11 +216,11 @@ def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
     return (
         shorten_id(item.id),
         item.name,
-        item.status,
+        "adoptable" if item.is_adoptable else item.status,
         item.describe_scope(),
         format_time(item.used_at_s) if item.used_at_s else "never",
         f"{expiry} if unused" if item.sliding and item.status == "valid" else expiry,
-        item.member,
+        f"{item.adopted_from}, adopted by {item.member}" if item.adopted_from else item.member,
         item.user,
     )
 

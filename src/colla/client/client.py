@@ -167,7 +167,15 @@ from colla.api.snapshots import (
     SnapshotRestoreRequest,
     SnapshotsResponse,
 )
-from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
+from colla.api.tokens import (
+    AccessTokenInfo,
+    TokenAdoptionRequest,
+    TokenChangeRequest,
+    TokenChangeResponse,
+    TokenCreateRequest,
+    TokenCreateResponse,
+    TokenRevokeResponse,
+)
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
     DailyCheckRequest,
@@ -488,6 +496,25 @@ class Client:
     async def list_tokens(self) -> tuple[AccessTokenInfo, ...]:
         """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
         return await self._call("GET", "tokens", tuple[AccessTokenInfo, ...])
+
+    async def change_token(self, id_or_name: str, request: TokenChangeRequest) -> TokenChangeResponse:
+        """Change what an access token of this node's owner may do. Its passwords and its expiry stay.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed`, or `bad_token` if it cannot get that access.
+        """
+        path = f"tokens/{_quote_segment(id_or_name)}/access"
+        return await self._call("POST", path, TokenChangeResponse, request)
+
+    async def adopt_tokens(self, ids: Sequence[str]) -> TokenChangeResponse:
+        """Continue access tokens that are `is_adoptable` on behalf of this node's owner, by their full IDs.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed`, or `bad_token` if one does not qualify.
+        """
+        return await self._call(
+            "POST", "token-adoptions", TokenChangeResponse, TokenAdoptionRequest(tuple(ids))
+        )
 
     async def renew_token(self, id_or_name: str) -> AccessTokenInfo:
         """Restart the lifetime of an access token that this node's owner created. Its passwords stay.

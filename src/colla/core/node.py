@@ -222,6 +222,7 @@ class Core:
             self.services.confirmations,
             self.members.requests,
             self.members.access_tokens,
+            self.members.token_adoption,
             self.members.releases,
             self.members.public_relays,
             self.members.upgrade_lock,

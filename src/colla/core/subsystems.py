@@ -39,6 +39,7 @@ from colla.core.members.python_changes import list_dependent_services
 from colla.core.members.recovery_uses import RecoveryUseTracker
 from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
+from colla.core.members.token_adoption import TokenAdoption
 from colla.core.messaging.group_events import register_events
 from colla.core.messaging.mailbox import register_messages
 from colla.core.objects.access import ObjectAccess
@@ -196,6 +197,7 @@ class MemberSubsystems:
         self.new_nodes = NewNodeTracker(context, membership)
         self.recovery_uses = RecoveryUseTracker(context, membership)
         self.access_tokens = AccessTokens(context, membership, shared.writes)
+        self.token_adoption = TokenAdoption(context, membership, self.access_tokens, shared.writes)
         self.public_relays = PublicRelayRegistry(context, shared.writes)
         self.releases = ReleaseRegistry(context, shared.writes)
         self.upgrade_lock = UpgradeLock(context, list_dependent_services)

@@ -11,6 +11,7 @@ Invariants:
 - Bytes pass unparsed only after the first response on a connection has upgraded it to WebSocket.
 - No line that a client sends reaches the replica if it looks like an identity header, even in a body or after
   an upgrade, because a replica may ignore `Connection: close` and read on (decision 0029).
+- A caller who may only read gets no request past `read_only.only_reads`, and none hidden in a body.
 - There is no pipelining: a request waits until the previous response has ended.
 - With delivery reports, a request with an unsafe method never uses a connection that has idled, which the
   replica might be closing. `NOT_DELIVERED` is sent only if no byte of a new request has reached the replica.
@@ -32,6 +33,7 @@ from typing import NamedTuple
 
 from colla.gateway.http1 import HEAD_BYTES_MAX, NOT_DELIVERED, SAFE_METHODS, ChunkedDecoder
 from colla.gateway.interface import ByteStream, TunnelError
+from colla.gateway.read_only import READ_ONLY, only_reads
 from colla.http.head import (
     HEAD_END,
     HeaderList,
@@ -81,6 +83,7 @@ _FOLDED = bytes.maketrans(_LINE_ENDS + b"_.", b"\n" * len(_LINE_ENDS) + b"--").l
 _BLANKS = b" \t\0\x1f\xa0\xc2"
 _IDENTITY_LINE = re.compile(rb"\nx-colla-(?:%b)[:\n]" % "|".join(SIGNED_HEADERS).lower().encode())
 _IDENTITY_LINE_BYTES_MAX = 32
+_REQUEST_LINE_END = re.compile(rb"http/[0-9]-[0-9]\n")
 
 
 class RequestRejectedError(Exception):
@@ -98,6 +101,10 @@ def _not_http_error() -> RequestRejectedError:
         "its colla.toml."
     )
     return RequestRejectedError(400, "not_http", text)
+
+
+def _read_only_error() -> RequestRejectedError:
+    return RequestRejectedError(READ_ONLY.status, READ_ONLY.code, f"{READ_ONLY.text} {READ_ONLY.hint}")
 
 
 @functools.lru_cache(SIGNATURES_MAX)
@@ -118,12 +125,14 @@ def sign_identity_headers(lines: str, key: str) -> str:
 class _IdentityLineScanner:
     """Searches a client's bytes for a line that a lenient parser would read as an identity header."""
 
-    __slots__ = ("_tail", "trusted_header")
+    __slots__ = ("_tail", "forbids_requests", "trusted_header")
 
     def __init__(self, trusted_header: bytes = b"") -> None:
         self._tail = b"\n"
         self.trusted_header = trusted_header
         """The lowercase name of a further header that the replica believes, or `b""`."""
+        self.forbids_requests = False
+        """Whether a line that ends like the first one of a request is refused too."""
 
     def check(self, data: bytes) -> bytes:
         """Return the next bytes unchanged, or raise `RequestRejectedError` if they complete such a name."""
@@ -136,6 +145,8 @@ class _IdentityLineScanner:
                 "The request was refused because it contains a line that looks like one of colla's identity "
                 "headers. To upload such a text, compress or encode it.",
             )
+        if self.forbids_requests and _REQUEST_LINE_END.search(text):
+            raise _read_only_error()
         self._tail = text[-_IDENTITY_LINE_BYTES_MAX:]
         return data
 
@@ -258,6 +269,17 @@ class _SanitizedRequest:
         if self.chunks is not None:
             self._content.trusted_header = self.sent.trusted_header
 
+    def require_reading(self) -> None:
+        """Raise `RequestRejectedError` unless the request only reads, now or while its body arrives."""
+        target = self.head.split(b" ", 2)[1].decode("latin-1")
+        names = (name for name, _ in self.summary.headers)
+        if not only_reads(self.method, target, names, has_body=self.has_body, is_upgrade=self.upgrade):
+            raise _read_only_error()
+        if self.has_body:
+            self.sent.forbids_requests = True
+        if self.chunks is not None:
+            self._content.forbids_requests = True
+
     def split_body(self, data: bytes) -> tuple[bytes, bytes]:
         """Split `data` into this request's framed body bytes and the rest.
 
@@ -307,6 +329,8 @@ class IdentityProxyStream:
 
     trusted_header = ""
     """A further header that the replica believes. No body or WebSocket message may have a line like it."""
+    is_read_only = False
+    """Whether the caller may only read. `request_filter` may set it for the request that it is given."""
     is_draining = False
     """Whether the stream ends instead of being reused, because the replica is about to stop."""
 
@@ -390,6 +414,8 @@ class IdentityProxyStream:
         if self.trusted_header and (request.has_body or request.upgrade):
             request.forbid_header(self.trusted_header)
         head = self._request_filter(request.head)
+        if self.is_read_only:
+            request.require_reading()
         piece = b""
         if request.has_body:
             piece, rest = request.split_body(rest)

@@ -5,7 +5,8 @@
 Invariants:
 - Replicas never see a token's password.
 - A token's LAN password is accepted only on the LAN, and its HTTPS password only over HTTPS.
-- A request in progress is aborted within `RECHECK_S` after its token has ended or lost the service.
+- A request in progress is aborted within `RECHECK_S` after its token has ended or lost the service. One
+  that writes is also aborted when its token becomes read-only.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from aiohttp import web
 from colla.gateway.cross_site import is_cross_site_request
 from colla.gateway.error_pages import GatewayErrorPage, GatewayRejectionError
 from colla.gateway.interface import OwnLoginCaller, ResolvedService, TokenCaller
+from colla.gateway.read_only import READ_ONLY, only_reads
 from colla.gateway.stages.authorize import TokenGrant
 from colla.gateway.stages.identify import IncomingRequest, wants_websocket
 from colla.gateway.visitors import Visitor
@@ -121,6 +123,10 @@ class AccessTokenLookup(Protocol):
         """
         ...
 
+    def may_write(self, caller: TokenCaller, service: ServiceId) -> bool:
+        """Return whether the token of a proof that this node has made is valid, and may do more than read."""
+        ...
+
     def list_accessible_services(self) -> dict[ServiceId, str]:
         """Return the host name of each service, by ID, that at least one valid access token may use.
 
@@ -178,17 +184,19 @@ class TokenCredential(NamedTuple):
     Attributes:
         is_valid: Returns whether the token still opens the service.
         cookie: The Set-Cookie value that restarts the lifetime of the browser's session, or "".
+        writes: Whether `is_valid` also requires that the token may write.
     """
 
     caller: TokenCaller | OwnLoginCaller
     source: CredentialSource
     is_valid: Callable[[], bool]
     cookie: str = ""
+    writes: bool = False
 
     @property
     def subject(self) -> object:
         """What credentials that end together share. Only a token's proof is specific to one service."""
-        return self.caller if isinstance(self.caller, TokenCaller) else self.is_valid
+        return (self.caller, self.writes) if isinstance(self.caller, TokenCaller) else self.is_valid
 
 
 class TokenAuthenticator:
@@ -239,7 +247,17 @@ class TokenAuthenticator:
         has_reusable_origin: bool,
         closes_connection: bool = False,
     ) -> TokenGrant:
-        """Return the grant for a request that `is_forged` has cleared. See `TokenGrant` for the arguments."""
+        """Return the grant for a request that `is_forged` has cleared. See `TokenGrant` for the arguments.
+
+        Raises:
+            GatewayRejectionError: The request may write, and the token may only read.
+        """
+        if isinstance(credential.caller, TokenCaller) and not _only_reads(request):
+            may_write = functools.partial(self._tokens.may_write, credential.caller, located.service)
+            if not may_write():
+                raise GatewayRejectionError(READ_ONLY)
+            may_use = credential.is_valid
+            credential = credential._replace(is_valid=lambda: may_use() and may_write(), writes=True)
         return TokenGrant(
             located,
             credential.caller,
@@ -278,6 +296,16 @@ class TokenAuthenticator:
         for transport, credential in self._active_requests.items():
             if credential.subject in ended:
                 transport.abort()
+
+
+def _only_reads(request: web.BaseRequest) -> bool:
+    return only_reads(
+        request.method,
+        request.raw_path,
+        request.headers,
+        has_body=request.body_exists,
+        is_upgrade=wants_websocket(request),
+    )
 
 
 def wants_page(request: web.BaseRequest) -> bool:

@@ -58,7 +58,8 @@ class AccessLevel(IntEnum):
 
     REFUSED = 0
     ANONYMOUS = 1
-    IDENTIFIED = 2
+    READ_ONLY = 2
+    IDENTIFIED = 3
 
 
 class _CallerTunnels:

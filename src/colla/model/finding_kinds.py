@@ -614,6 +614,7 @@ SERVICE_REPLACED: Final = FindingKind("service_replaced", dismissal=None, groupi
 SETTINGS_KEPT: Final = FindingKind("settings_kept", dismissal=None, grouping=None)
 SIZE_LIMIT_RAISED: Final = FindingKind("size_limit_raised", dismissal=None, grouping=None)
 STILL_STOPPED: Final = FindingKind("still_stopped", dismissal=None, grouping=None)
+TOKEN_LACKS_APP: Final = FindingKind("token_lacks_app", dismissal=None, grouping=None)
 USED_BY_CHANGED: Final = FindingKind("used_by_changed", dismissal=None, grouping=None)
 
 # Members, nodes and recovery.
@@ -656,6 +657,7 @@ OWNER_LEFT: Final = FindingKind(
     role="explanation",
 )
 PHONES_SIGNED_OUT: Final = FindingKind("phones_signed_out", dismissal=None, grouping=None)
+READ_ONLY_UNVERIFIED: Final = FindingKind("read_only_unverified", dismissal=None, grouping=None)
 RECOVERY_COMES_FIRST: Final = FindingKind("recovery_comes_first", dismissal=None, grouping=None)
 RECOVERY_FILE_ENDED: Final = FindingKind("recovery_file_ended", dismissal=None, grouping=None)
 RECOVERY_FILE_INCOMPLETE: Final = FindingKind("recovery_file_incomplete", dismissal=None, grouping=None)

@@ -21,7 +21,13 @@ from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
 from colla.core.domains.registry import CertificateBody, DomainOwnerBody, GatewayBody
 from colla.core.members import facts
-from colla.core.members.access_tokens import AccessTokenBody, TokenRenewalBody, TokenUseBody
+from colla.core.members.access_tokens import (
+    AccessTokenBody,
+    TokenAdoptionBody,
+    TokenChangeBody,
+    TokenRenewalBody,
+    TokenUseBody,
+)
 from colla.core.members.join_tokens import JoinTokenPayload
 from colla.core.members.public_relays import PublicRelaysBody
 from colla.core.members.releases import ReleaseBody
@@ -99,6 +105,8 @@ _TYPES: dict[str, Any] = {
     "record/access-token": AccessTokenBody,
     "record/token-renewal": TokenRenewalBody,
     "record/token-use": TokenUseBody,
+    "record/token-change": TokenChangeBody,
+    "record/token-adoption": TokenAdoptionBody,
     "record/domain-owner": DomainOwnerBody,
     "record/domain-settings": DomainSettings,
     "record/gateway": GatewayBody,

@@ -360,6 +360,7 @@ async def test_a_revoked_token_loses_its_route_and_its_handed_off_request(group,
         find_hosted=lambda name: SimpleNamespace(id=group.service, name="blog", public=False),
         find_holder=lambda password: valid[0] if valid and password == "sesame" else None,
         make_caller=lambda password, service: TokenCaller(b"proof"),
+        may_write=lambda *_: True,
     )
     group.locate_only(await group.add(echo), sticky=True)
     gateway = Gateway(group, group, Random(1), token_authorizer=HttpsSignIn(group, tokens))

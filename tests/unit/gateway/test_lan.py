@@ -68,6 +68,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         open=tunnel,
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),
+        may_write=lambda *_: True,
         list_accessible_services=lambda: opened,
         list_own_login_apps=lambda: own_login,
         session_key=bytes(32),

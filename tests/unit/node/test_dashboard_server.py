@@ -140,6 +140,8 @@ WRITE_ROUTES = {
     "GET tokens",
     "POST tokens",
     "POST tokens/{id}/renewal",
+    "POST tokens/{id}/access",
+    "POST token-adoptions",
     "DELETE tokens/{id}",
     # Alerts
     "GET alerts",

@@ -10,6 +10,7 @@ recovery_uses  warnings about nodes that joined with a recovery file, and the fi
 admission      the handshake on each link, and the validation of join requests
 join_tokens    creating, encoding and parsing join tokens
 access_tokens  credentials with which phones and visitors use services on a member's behalf
+token_adoption how another member continues the tokens of one who has gone
 bootstrap      the first record of a group
 audit          the membership history, for `colla group audit`
 requests       handlers for requests from the local API

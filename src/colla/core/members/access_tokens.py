@@ -8,9 +8,16 @@ stored nowhere. See decision 0167.
 Without a chosen lifetime, a token has a sliding expiration: each gateway records when it last saw the token,
 so the issuer's nodes need not be online. A renewal restarts the lifetime and keeps the passwords.
 
+A `changed` record replaces the scope. Protocol 19 ignores that kind, so a narrowed token also gets a renewal
+that is too new for it. Once the token's member has gone, an `adopted` record passes it to another member.
+
 Invariants:
-- A token is valid until it expires by the verifier's clock, or its issuer or an administrator revokes it.
-- Removing the node that issued or last renewed it, without retiring that, suspends it until a later renewal.
+- A token is valid until it expires by the verifier's clock, or an administrator or any member who has ever
+  held it revokes it.
+- Removing the node that issued, adopted, last changed or last renewed it, without retiring that, suspends it
+  until a later renewal.
+- Concurrent changes grant only what all of them do, and a renewal never alters the scope.
+- An adopted token gets no more than each of its holders has last given it.
 - The issuer is warned before a token expires, and while it is suspended.
 - A gateway stores one record of use per token, and replaces it at most once in `USE_INTERVAL_S`.
 - Only someone who knows a password can write the record that issues a token. A token that two nodes issue is
@@ -24,8 +31,9 @@ from __future__ import annotations
 
 from base64 import b32encode
 from collections import Counter
-from functools import lru_cache
-from typing import Annotated, ClassVar, Literal
+from collections.abc import Sequence
+from functools import lru_cache, reduce
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -33,29 +41,41 @@ from msgspec import Meta
 from colla.core.contract.config import QuotaConfig
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
-from colla.core.contract.events import CoreEvent, WriteRequest
+from colla.core.contract.events import CoreEvent, RecordsChanged, RoundBegan, WriteRequest
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
+from colla.core.contract.views import RecordChange
 from colla.core.members.membership import Membership
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import RecordQuota, undominated
+from colla.core.records.topic import RecordQuota, dominates, undominated
+from colla.core.services.catalog_records import KIND_OFFERED, decode_transfer_offer
 from colla.core.services.state_causes import format_period
 from colla.model import finding_kinds as kinds
-from colla.model.compatibility import too_new_error
+from colla.model.compatibility import Since, too_new_error
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.findings import AlertFinding, Fix, Subject
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
-from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
-from colla.model.service import ALL_MEMBERS, Service
+from colla.model.record import (
+    TOPIC_ACCESS_TOKENS,
+    TOPIC_CATALOG,
+    Record,
+    RecordKey,
+    SignedRecord,
+    encode_body,
+    verify_record,
+)
+from colla.model.service import Service
+from colla.model.token_scope import FULL_SCOPE, SERVICES_MAX, TokenScope, is_restricted
 
 KIND_ISSUED = "issued"
 KIND_REVOKED = "revoked"
 KIND_RENEWED = "renewed"
 KIND_USED = "used"
+KIND_CHANGED = "changed"
+KIND_ADOPTED = "adopted"
 NAME_CHARS_MAX = 64
-SERVICES_MAX = 32
 BODY_BYTES_MAX = 2048
 LIFETIME_S_MAX = 366 * 24 * 3600
 IDLE_LIFETIME_S = 90 * 24 * 3600
@@ -92,6 +112,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
         https_only: Whether its LAN password is refused outside a VPN. It is False if the issuer has asked for
             an unencrypted token, and None if colla 0.2 issued it. An older node may ignore this, because the
             holder got that password only for a VPN, and no gateway accepts the other one over HTTP.
+        scope: Takes the place of `services` if that cannot express what the token may do.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -104,6 +125,12 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     https_key: bytes = b""
     sliding: bool = False
     https_only: bool | None = None
+    scope: Annotated[TokenScope | None, Since(20)] = None
+
+    @property
+    def first_scope(self) -> TokenScope:
+        """What the token may do until that is changed."""
+        return self.scope or TokenScope.for_services(self.services)
 
 
 class TokenRenewalBody(msgspec.Struct, frozen=True):
@@ -111,20 +138,37 @@ class TokenRenewalBody(msgspec.Struct, frozen=True):
 
     Attributes:
         issued: The digest of the record that issued the token, so that a stolen node cannot widen its scope.
-        after_removal: Whether the issuer knew that the node that issued the token had been removed.
+        after_removal: Whether its author knew that the node that issued or adopted the token was removed.
+        is_narrowed: Whether a change has taken something away. The mark makes older nodes refuse the token.
+        keeps_expiry: Whether the record was written only to set or clear `is_narrowed`.
     """
 
     issued: bytes
     expires_s: UnixSeconds
     after_removal: bool = False
+    is_narrowed: Annotated[bool, Since(20)] = False
+    keeps_expiry: bool = False
 
 
-def _list_vouching_nodes(issued: Record, renewal: Record | None) -> tuple[NodeId, ...]:
-    if renewal is None:
-        return (issued.log.node,)
-    if _decode_renewal(renewal.body).after_removal:
-        return (renewal.log.node,)
-    return (issued.log.node, renewal.log.node)
+class TokenChangeBody(msgspec.Struct, frozen=True):
+    """The body of a `changed` record: what the token may do from now on."""
+
+    scope: TokenScope
+
+
+class TokenAdoptionBody(msgspec.Struct, frozen=True):
+    """The body of an `adopted` record, with which its author's member continues a former member's token.
+
+    Attributes:
+        issued: The digest of the record that issued the token, so that the former member cannot replace it.
+        scope: What the token could do at that time. It never gets more.
+        offer: The offer of a service that the adopter has accepted, unless the adopter is an administrator.
+            It is copied here because the adoption must outlast that service.
+    """
+
+    issued: bytes
+    scope: TokenScope
+    offer: SignedRecord | None = None
 
 
 class TokenUseBody(msgspec.Struct, frozen=True):
@@ -133,37 +177,85 @@ class TokenUseBody(msgspec.Struct, frozen=True):
     used_s: UnixSeconds
 
 
+class TokenTenure(NamedTuple):
+    """One member's hold on a token.
+
+    Attributes:
+        start: The record that issued or adopted the token.
+        scope: What this member lets the token do.
+        changes: This member's changes that are in effect. There are several after concurrent ones.
+        renewal: This member's latest renewal, or None.
+        nodes: The nodes whose removal suspends the token.
+        removed: Those of `nodes` that do suspend it.
+    """
+
+    member: MemberId
+    start: Record
+    scope: TokenScope
+    changes: tuple[Record, ...]
+    renewal: Record | None
+    nodes: tuple[NodeId, ...]
+    removed: tuple[NodeId, ...]
+
+    @property
+    def is_too_new(self) -> bool:
+        """Whether only a newer colla understands one of its records."""
+        return any(record.is_too_new for record in (self.start, self.renewal, *self.changes) if record)
+
+    @property
+    def renewal_body(self) -> TokenRenewalBody | None:
+        """The body of `renewal`."""
+        return _decode_renewal(self.renewal.body) if self.renewal else None
+
+
 class AccessToken(msgspec.Struct, frozen=True):
     """An access token (a password with which a device without colla uses services) and its current state.
 
     Attributes:
         id: The public key derived from the LAN password.
-        grant: The token's name, its services and its expiry.
-        member: The member who issued it.
+        grant: The token's name and settings, as it was issued.
+        tenures: The issuer's, and then those of its adopters up to the one who holds it now.
+        scope: What it may do now.
+        limit: The most that a change can give it, or None unless it was adopted.
         state: A token is `suspended` if one of its `nodes` has left the group without being retired. It is
             `void` if its member has left, or if two nodes issued it. It is `too_new` if only a newer colla
             can verify it.
-        record: The record that issued it.
+        is_adoptable: Whether it would be valid if its member had stayed, and is for somebody else.
         revocation: The record that revoked it, or None.
-        renewal: The record that last renewed it, or None.
         expires_s: When it expires unless it is renewed or used again, as Unix time.
         used_s: When a gateway last recorded its use, as Unix time, or 0.
     """
 
     id: bytes
     grant: AccessTokenBody
-    member: MemberId
+    tenures: tuple[TokenTenure, ...]
+    scope: TokenScope
+    limit: TokenScope | None
     state: AccessTokenState
-    record: Record
+    is_adoptable: bool
     revocation: Record | None
-    renewal: Record | None
     expires_s: int
     used_s: int
 
     @property
+    def member(self) -> MemberId:
+        """The member on whose behalf it acts: its issuer, or who has adopted it."""
+        return self.tenures[-1].member
+
+    @property
+    def issuer(self) -> MemberId:
+        """The member who issued it."""
+        return self.tenures[0].member
+
+    @property
+    def record(self) -> Record:
+        """The record that issued it."""
+        return self.tenures[0].start
+
+    @property
     def nodes(self) -> tuple[NodeId, ...]:
         """The nodes whose removal suspends it."""
-        return _list_vouching_nodes(self.record, self.renewal)
+        return self.tenures[-1].nodes
 
     @property
     def lifetime_s(self) -> int:
@@ -174,19 +266,33 @@ class AccessToken(msgspec.Struct, frozen=True):
     def opens_dashboard(self) -> bool:
         """Whether its issuer let it open the dashboard, which shows all services."""
         grant = self.grant
-        return grant.personal and not grant.services and (grant.dashboard or bool(grant.operator_domain))
+        is_for_all = "none" not in self.scope.accesses
+        return grant.personal and is_for_all and (grant.dashboard or bool(grant.operator_domain))
+
+    @property
+    def operator_domain(self) -> str:
+        """The domain at which it may make changes in the dashboard, or "". A limited token never may."""
+        return self.grant.operator_domain if self.scope.covers(FULL_SCOPE) else ""
+
+    def is_narrowed_by(self, scope: TokenScope) -> bool:
+        """Return whether a node that ignores changes would grant more than `scope`."""
+        return self.limit is None and not scope.covers(self.grant.first_scope)
 
     def allows(self, service: ServiceId) -> bool:
-        """Return whether the token is valid, and lists `service` or no service at all."""
-        return self.state == "valid" and (not self.grant.services or service in self.grant.services)
+        """Return whether the token is valid, and opens `service` unless it `leaves_out` that."""
+        return self.state == "valid" and self.scope.get_entry(service).access != "none"
+
+    def may_write(self, service: ServiceId) -> bool:
+        """Return whether the token is not limited to reading at `service`, if it opens that."""
+        return self.scope.get_entry(service).access == "write"
 
     def leaves_out(self, service: Service) -> bool:
-        """Return whether `service` has a restricted audience now, and the issuer has not included it.
+        """Return whether `service` has a restricted audience now, and the token's member has not included it.
 
-        The issuer includes it by listing it, or by letting the token open the dashboard.
+        The member includes it by naming it, or by letting the token open the dashboard.
         """
-        is_restricted = ALL_MEMBERS not in (service.specification.audience or (ALL_MEMBERS,))
-        return is_restricted and service.id not in self.grant.services and not self.opens_dashboard
+        is_included = self.scope.get_entry(service.id).is_named or self.opens_dashboard
+        return is_restricted(service) and not is_included
 
 
 class CreateAccessToken(WriteRequest, frozen=True):
@@ -204,6 +310,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         dashboard: Whether it opens the read-only dashboard.
         https_key: The public key derived from the HTTPS password.
         https_only: Whether its LAN password is refused outside a VPN.
+        scope: Takes the place of `services`, if it is given.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -216,6 +323,18 @@ class CreateAccessToken(WriteRequest, frozen=True):
     dashboard: bool = False
     https_key: bytes = b""
     https_only: bool | None = None
+    scope: TokenScope | None = None
+
+
+class ChangeAccessToken(WriteRequest, frozen=True):
+    """Request to replace the scope of the member's token `id`. Its passwords and its expiry stay.
+
+    The response is the number of nodes that store the change.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
+    id: bytes
+    scope: TokenScope
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -294,7 +413,27 @@ def make_use_key(token_id: bytes) -> RecordKey:
 _decode = msgspec.msgpack.Decoder(AccessTokenBody).decode
 _decode_renewal = msgspec.msgpack.Decoder(TokenRenewalBody).decode
 _decode_use = msgspec.msgpack.Decoder(TokenUseBody).decode
+_decode_change = msgspec.msgpack.Decoder(TokenChangeBody).decode
+_decode_adoption = msgspec.msgpack.Decoder(TokenAdoptionBody).decode
 _verify_cached = lru_cache(PROOF_CACHE_SIZE)(verify)
+_BODY_TYPES = {
+    KIND_ISSUED: AccessTokenBody,
+    KIND_RENEWED: TokenRenewalBody,
+    KIND_USED: TokenUseBody,
+    KIND_CHANGED: TokenChangeBody,
+    KIND_ADOPTED: TokenAdoptionBody,
+}
+
+
+@lru_cache(PROOF_CACHE_SIZE)
+def _read_offer(group: GroupId, signed: SignedRecord) -> tuple[Record, MemberId] | None:
+    """Return the record and the receiver of a service's offer, or None if `signed` is no such record."""
+    try:
+        offer = verify_record(group, signed)
+        is_offer = (offer.log.topic, offer.key.kind) == (TOPIC_CATALOG, KIND_OFFERED)
+        return (offer, decode_transfer_offer(offer.body).receiver) if is_offer else None
+    except (ValueError, *DECODE_ERRORS):
+        return None
 
 
 def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
@@ -308,29 +447,47 @@ def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
         subject_records_max=quotas.subject_records,
         body_bytes_max=BODY_BYTES_MAX,
     )
-    body_types = {KIND_ISSUED: AccessTokenBody, KIND_RENEWED: TokenRenewalBody, KIND_USED: TokenUseBody}
-    record_set.register(TOPIC_ACCESS_TOKENS, _validate_record, quota=quota, body_types=body_types)
+    record_set.register(TOPIC_ACCESS_TOKENS, _validate_record, quota=quota, body_types=_BODY_TYPES)
 
 
 def _validate_record(record: Record) -> None:
     try:
-        if record.key.kind == KIND_RENEWED:
-            _decode_renewal(record.body)
-        if record.key.kind == KIND_USED:
-            _decode_use(record.body)
-        if record.key.kind != KIND_ISSUED:
-            return
-        grant = _decode(record.body)
+        body_type = _BODY_TYPES.get(record.key.kind)
+        grant = msgspec.msgpack.decode(record.body, type=body_type) if body_type else None
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed access token: {error}") from None
+    if not isinstance(grant, AccessTokenBody):
+        return
     if not grant.name.isprintable() or not verify(
         record.key.subject, issuer_statement(record.log.node), grant.proof
     ):
         raise ValueError("the access token has an invalid name or does not belong to its author")
 
 
+def _mark_for_old_nodes(token: AccessToken, scope: TokenScope) -> tuple[RecordKey, bytes]:
+    """Return a renewal that changes only whether older nodes refuse the token."""
+    before = token.tenures[-1].renewal_body
+    body = TokenRenewalBody(
+        token.record.digest,
+        token.expires_s,
+        after_removal=before is not None and before.after_removal,
+        is_narrowed=token.is_narrowed_by(scope),
+        keeps_expiry=True,
+    )
+    return RecordKey(KIND_RENEWED, token.id), encode_body(body)
+
+
+def _check_size(services: int) -> None:
+    if services > SERVICES_MAX:
+        raise CollaError(
+            "bad_token",
+            f"An access token can list at most {SERVICES_MAX} services.",
+            "Let the token open all services instead.",
+        )
+
+
 class AccessTokens:
-    """Issues, renews, revokes, lists and verifies access tokens: passwords for devices without colla."""
+    """Issues, changes, renews, revokes, lists and verifies access tokens."""
 
     def __init__(self, context: Context, membership: Membership, writes: RecordWriter) -> None:
         self._context = context
@@ -365,7 +522,7 @@ class AccessTokens:
         fixes = (Fix("renew_token", value=prefix), Fix("revoke_token", value=prefix))
         subject = Subject(token.id, name, (token.member,))
         if token.state == "suspended":
-            node = self._membership.name_of(self._list_removed(token.nodes, token.member)[0])
+            node = self._membership.name_of(token.tenures[-1].removed[0])
             text = (
                 f"The device {name} is signed out, because its access token is from the removed node {node}."
             )
@@ -402,60 +559,119 @@ class AccessTokens:
 
     def _find_by_id(self, token_id: bytes, now: Instant) -> list[AccessToken]:
         """Return one token for each node that claims to have issued this key."""
-        issued = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
+        issued = self._list_records(KIND_ISSUED, token_id)
         records = {record.log.node: record for record in sorted(issued, key=lambda record: record.is_too_new)}
-        revocations = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, token_id))
-        found = []
-        for record in records.values():
-            writer = self._membership.author_of(record)
-            if writer is None:
-                continue
-            grant = _decode(record.body)
-            revocation = next(
-                (
-                    revocation
-                    for revocation in revocations
-                    if self._is_valid_revocation(revocation, writer.member)
-                ),
-                None,
-            )
-            renewal = self._find_renewal(record, writer.member)
-            expires_s = _decode_renewal(renewal.body).expires_s if renewal else grant.expires_s
-            used_s = self._find_last_use_s(token_id, now)
-            if grant.sliding and used_s:
-                expires_s = max(expires_s, used_s + IDLE_LIFETIME_S)
-            state: AccessTokenState = "valid"
-            if revocation is not None:
-                state = "revoked"
-            elif len(records) > 1 or self._membership.member(writer.member) is None:
-                state = "void"
-            elif record.is_too_new or (renewal is not None and renewal.is_too_new):
-                state = "too_new"
-            elif now.wall_s >= expires_s:
-                state = "expired"
-            elif self._list_removed(_list_vouching_nodes(record, renewal), writer.member):
-                state = "suspended"
-            found.append(
-                AccessToken(
-                    token_id, grant, writer.member, state, record, revocation, renewal, expires_s, used_s
-                )
-            )
-        return found
+        return [
+            self._resolve(record, writer.member, now, is_contested=len(records) > 1)
+            for record in records.values()
+            if (writer := self._membership.author_of(record))
+        ]
 
-    def _list_removed(self, nodes: tuple[NodeId, ...], issuer: MemberId) -> list[NodeId]:
-        return [node for node in nodes if self._membership.sponsor_of(node) != issuer]
+    def _list_records(self, kind: str, token_id: bytes) -> Sequence[Record]:
+        return self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(kind, token_id))
 
-    def _find_renewal(self, issued: Record, issuer: MemberId) -> Record | None:
+    def _resolve(self, issued: Record, issuer: MemberId, now: Instant, *, is_contested: bool) -> AccessToken:
+        """Return the token that a record has issued, with all that has happened to it since."""
+        token_id = issued.key.subject
+        grant = _decode(issued.body)
+        everyone = [self._read_tenure(issued, issued, issuer, grant.first_scope)]
+        is_transferable = not (grant.personal or grant.dashboard or grant.operator_domain or is_contested)
+        limits = []
+        if is_transferable and self._membership.member(issuer) is None:
+            limits = self._add_adopters(everyone)
+        # Of several who have adopted it at once, the first holds it. What the others take away still counts.
+        tenures = []
+        for tenure in everyone:
+            tenures.append(tenure)
+            if tenure.removed or self._membership.member(tenure.member):
+                break
+        limits += [tenure.scope for tenure in everyone if tenure is not tenures[-1]]
+        scope = reduce(TokenScope.intersect, limits, tenures[-1].scope)
+        revocations = self._list_records(KIND_REVOKED, token_id)
+        revocation = next((record for record in revocations if self._may_revoke(record, everyone)), None)
+        renewals = [body for tenure in tenures if (body := tenure.renewal_body)]
+        expires_s = renewals[-1].expires_s if renewals else grant.expires_s
+        used_s = self._find_last_use_s(token_id, now)
+        if grant.sliding and used_s:
+            expires_s = max(expires_s, used_s + IDLE_LIFETIME_S)
+        state: AccessTokenState = "valid"
+        if any(tenure.is_too_new for tenure in everyone):
+            state = "too_new"
+        elif now.wall_s >= expires_s:
+            state = "expired"
+        elif tenures[-1].removed:
+            state = "suspended"
+        has_member = self._membership.member(tenures[-1].member) is not None
+        # A revocation that does not count may have replaced one that did.
+        is_adoptable = is_transferable and state == "valid" and not has_member and not revocations
+        if revocation is not None:
+            state = "revoked"
+        elif is_contested or not has_member:
+            state = "void"
+        limit = reduce(TokenScope.intersect, limits) if limits else None
+        return AccessToken(
+            token_id, grant, tuple(tenures), scope, limit, state, is_adoptable, revocation, expires_s, used_s
+        )
+
+    def _read_tenure(self, issued: Record, start: Record, member: MemberId, scope: TokenScope) -> TokenTenure:
+        """Return what `member` has made of a token since the record `start` gave it `scope`."""
+        membership = self._membership
         renewals = [
             record
-            for record in self._records.versions(
-                TOPIC_ACCESS_TOKENS, RecordKey(KIND_RENEWED, issued.key.subject)
-            )
-            if (writer := self._membership.author_of(record))
-            and writer.member == issuer
+            for record in self._list_records(KIND_RENEWED, issued.key.subject)
+            if (writer := membership.author_of(record))
+            and writer.member == member
             and _decode_renewal(record.body).issued == issued.digest
         ]
-        return undominated(renewals)[0] if renewals else None
+        renewal = undominated(renewals)[0] if renewals else None
+        # A removed node's late change may have replaced one that narrowed the token, so it cannot be ignored.
+        written = [
+            record
+            for record in self._list_records(KIND_CHANGED, issued.key.subject)
+            if membership.last_owner_of(record.log.node) == member
+        ]
+        counted = [record for record in written if membership.author_of(record)]
+        latest = [record for record in written if not any(dominates(other, record) for other in counted)]
+        changes = latest or written
+        late = [record.log.node for record in changes if record not in counted]
+        scopes = [_decode_change(record.body).scope for record in changes]
+        if len(late) == len(changes):
+            scopes.append(scope)
+        vouching = [*changes, renewal] if renewal else changes
+        if renewal is None or not _decode_renewal(renewal.body).after_removal:
+            vouching = [start, *vouching]
+        nodes = tuple(dict.fromkeys(record.log.node for record in vouching))
+        removed = tuple(node for node in nodes if node in late or membership.roster.is_distrusted(node))
+        scope = reduce(TokenScope.intersect, scopes)
+        return TokenTenure(member, start, scope, tuple(changes), renewal, nodes, removed)
+
+    def _add_adopters(self, tenures: list[TokenTenure]) -> list[TokenScope]:
+        """Append a tenure for each member who has adopted the token, and return the scopes that they had."""
+        issued = tenures[0].start
+        scopes = []
+        adoptions = self._list_records(KIND_ADOPTED, issued.key.subject)
+        for record in sorted(adoptions, key=lambda record: (record.stamp, record.digest)):
+            writer = self._membership.author_of(record)
+            body = _decode_adoption(record.body)
+            if writer is None or body.issued != issued.digest:
+                continue
+            holders = [tenure.member for tenure in tenures]
+            has_offer = body.offer is not None and self.is_handover(body.offer, holders, writer.member)
+            if writer.role.has_permission(Permission.OFFER if has_offer else Permission.ADMINISTER):
+                scopes.append(body.scope)
+                if writer.member not in holders:
+                    tenures.append(self._read_tenure(issued, record, writer.member, body.scope))
+        return scopes
+
+    def is_handover(self, signed: SignedRecord, givers: Sequence[MemberId], receiver: MemberId) -> bool:
+        """Return whether one of `givers`, or an administrator, offers `receiver` a service in this record."""
+        found = _read_offer(self._context.identity.group, signed)
+        if found is None or found[1] != receiver:
+            return False
+        writer = self._membership.author_of(found[0])
+        if writer is None or writer.member == receiver:
+            return False
+        return writer.member in givers or writer.role.has_permission(Permission.ADMINISTER)
 
     def _find_last_use_s(self, token_id: bytes, now: Instant) -> int:
         times_s = [
@@ -466,11 +682,12 @@ class AccessTokens:
         # A gateway whose clock is further ahead would have refused the token, so such a time is forged.
         return max((used_s for used_s in times_s if used_s <= now.wall_s + IDLE_LIFETIME_S), default=0)
 
-    def _is_valid_revocation(self, record: Record, issuer: MemberId) -> bool:
-        # Any current or former node of the issuer counts, so that removing that node cannot revive the token.
+    def _may_revoke(self, record: Record, tenures: Sequence[TokenTenure]) -> bool:
+        # Any current or former node of a holder counts, so that removing that node cannot revive the token.
         writer = self._membership.author_of(record)
         is_admin = writer is not None and writer.role.has_permission(Permission.ADMINISTER)
-        return is_admin or record.log.node in self._membership.nodes_of(issuer)
+        owner = self._membership.last_owner_of(record.log.node)
+        return is_admin or any(tenure.member == owner for tenure in tenures)
 
     @handles(CreateAccessToken)
     def create(self, request_id: int, request: CreateAccessToken, now: Instant) -> None:
@@ -493,17 +710,14 @@ class AccessTokens:
                 "An access token must be valid for between one second and one year.",
                 "Choose a lifetime in that range.",
             )
-        if len(request.services) > SERVICES_MAX:
-            raise CollaError(
-                "bad_token",
-                f"An access token can list at most {SERVICES_MAX} services.",
-                "Create a token for all services instead.",
-            )
+        scope = request.scope or TokenScope.for_services(request.services)
+        _check_size(len(scope.entries))
+        services = tuple(entry.service for entry in scope.entries)
         proof = request.key.sign(issuer_statement(self._context.me))
         body = encode_body(
             AccessTokenBody(
                 name,
-                request.services,
+                services,
                 int(now.wall_s + lifetime_s),
                 proof,
                 request.personal,
@@ -512,6 +726,7 @@ class AccessTokens:
                 request.https_key,
                 sliding=request.lifetime_s is None,
                 https_only=request.https_only,
+                scope=None if scope == TokenScope.for_services(services) else scope,
             )
         )
         self._writes.submit_for_request(
@@ -523,7 +738,7 @@ class AccessTokens:
         """Write the record that revokes an access token.
 
         Raises:
-            CollaError: `not_allowed` unless the member is the issuer or an administrator, or `not_a_member`.
+            CollaError: `not_allowed` unless the member holds it or is an administrator, or `not_a_member`.
         """
         member = self._context.require_member()
         role = self._membership.role_of(self._context.me)
@@ -543,26 +758,90 @@ class AccessTokens:
         """Write the record that restarts a token's lifetime, and makes the token depend on this node.
 
         Raises:
-            CollaError: `not_allowed` unless the member is the issuer, `bad_token` if the token is revoked or
-                void, `format_too_new`, or `not_a_member`.
+            CollaError: An error of `_require_own`.
+        """
+        token = self._require_own(request.id, "renewed", now)
+        tenure = token.tenures[-1]
+        items = []
+        if any(change.log.node in tenure.removed for change in tenure.changes):
+            _check_size(len(token.scope.entries))
+            items.append((RecordKey(KIND_CHANGED, token.id), encode_body(TokenChangeBody(token.scope))))
+        body = TokenRenewalBody(
+            token.record.digest,
+            int(now.wall_s) + token.lifetime_s,
+            after_removal=self._membership.roster.is_distrusted(tenure.start.log.node),
+            is_narrowed=token.is_narrowed_by(token.scope),
+        )
+        items.append((RecordKey(KIND_RENEWED, token.id), encode_body(body)))
+        self._writes.submit_for_request(request_id, TOPIC_ACCESS_TOKENS, items, int, now)
+
+    @handles(ChangeAccessToken)
+    def change(self, request_id: int, request: ChangeAccessToken, now: Instant) -> None:
+        """Write the record that replaces a token's scope.
+
+        Raises:
+            CollaError: `bad_token` if the token is suspended, or is adopted and would get more than it had.
+                Also an error of `_require_own`.
+        """
+        token = self._require_own(request.id, "changed", now)
+        scope = request.scope
+        _check_size(len(scope.entries))
+        if token.tenures[-1].removed:
+            text = "The access token cannot be changed while the removal of a node suspends it."
+            raise CollaError("bad_token", text, f"Renew it first: `colla token renew {token.id.hex()[:16]}`.")
+        if token.limit is not None and not token.limit.covers(scope):
+            issuer = self._membership.member_name(token.issuer)
+            text = f"An adopted token gets no more than it had, because {issuer} may know its password."
+            raise CollaError("bad_token", text, "Create a new one with `colla token create NAME`.")
+        items = [(RecordKey(KIND_CHANGED, token.id), encode_body(TokenChangeBody(scope)))]
+        if token.is_narrowed_by(scope) or token.is_narrowed_by(token.scope):
+            items.append(_mark_for_old_nodes(token, scope))
+        self._writes.submit_for_request(request_id, TOPIC_ACCESS_TOKENS, items, int, now)
+
+    def _require_own(self, token_id: bytes, verb: str, now: Instant) -> AccessToken:
+        """Return the member's token, which is to be `verb`.
+
+        Raises:
+            CollaError: `not_allowed` unless the member holds it, `bad_token` if it is revoked or void,
+                `format_too_new`, or `not_a_member`.
         """
         member = self._context.require_member()
-        token = next((token for token in self._find_by_id(request.id, now) if token.member == member), None)
+        token = next((token for token in self._find_by_id(token_id, now) if token.member == member), None)
         if token is None:
             raise CollaError(
-                "not_allowed", "You have no such access token.", "Ask the member who created it."
+                "not_allowed", "You have no such access token.", "Ask the member who created or adopted it."
             )
         if token.state in ("revoked", "void"):
-            text = f"The access token cannot be renewed, because it is {token.state}."
+            text = f"The access token cannot be {verb}, because it is {token.state}."
             raise CollaError("bad_token", text, "Create a new one with `colla token create NAME`.")
         if token.state == "too_new":
             raise too_new_error("The access token")
-        after_removal = bool(self._list_removed((token.record.log.node,), member))
-        expires_s = int(now.wall_s) + token.lifetime_s
-        body = encode_body(TokenRenewalBody(token.record.digest, expires_s, after_removal))
-        self._writes.submit_for_request(
-            request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_RENEWED, request.id), body)], int, now
-        )
+        return token
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        """Check the marks for older nodes as soon as a renewal or a change arrives."""
+        for change in changes:
+            if change.topic == TOPIC_ACCESS_TOKENS and change.key.kind in (KIND_RENEWED, KIND_CHANGED):
+                self._restore_mark(change.key.subject, now)
+
+    @handles(RoundBegan)
+    def on_round_began(self, now: Instant) -> None:
+        """Check the marks for older nodes again, in case a write has failed."""
+        for key in self._records.keys(TOPIC_ACCESS_TOKENS, KIND_CHANGED):
+            self._restore_mark(key.subject, now)
+
+    def _restore_mark(self, token_id: bytes, now: Instant) -> None:
+        """Mark the member's narrowed token again, if a concurrent renewal has replaced its mark."""
+        token = self.find_valid(token_id, now)
+        if token is None or token.member != self._membership.owner_of(self._context.me):
+            return
+        renewal = token.tenures[-1].renewal_body
+        if token.is_narrowed_by(token.scope) and not (renewal and renewal.is_narrowed):
+            try:
+                self._writes.submit(TOPIC_ACCESS_TOKENS, [_mark_for_old_nodes(token, token.scope)], now)
+            except CollaError:
+                return  # The node has just started, is busy or has a full disk. The next round repeats this.
 
     @handles(AccessTokenUsed)
     def on_token_used(self, token_id: bytes, now: Instant) -> None:

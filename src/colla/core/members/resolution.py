@@ -224,16 +224,16 @@ class Roster:
     def sponsor_of(self, node: NodeId) -> MemberId | None:
         """Return the current member who owns `node`, or who owned it until it was retired, or None."""
         ownership = self.roles.ownership_of(node)
-        if ownership is None or ownership[1] not in self.members:
+        if ownership is None or ownership[1] not in self.members or self.is_distrusted(node):
             return None
+        return ownership[1]
+
+    def is_distrusted(self, node: NodeId) -> bool:
+        """Return whether the node itself was removed without being retired, as after a theft."""
         removals = (
             self.facts[index].body for index in iter_indexes(self.roles.node_removals(node, self.roles.valid))
         )
-        return (
-            ownership[1]
-            if all(isinstance(removal, NodeRemovalBody) and removal.retire for removal in removals)
-            else None
-        )
+        return not all(isinstance(removal, NodeRemovalBody) and removal.retire for removal in removals)
 
     def writer(self, record: Record) -> RecordAuthor | None:
         """Return the member whose node wrote `record`, and the role that the member had when it was written.

@@ -16,6 +16,8 @@ from colla.model.ids import MemberId
 from colla.model.service import Service
 from colla.node.runner import now
 
+_ACCESS_OPTIONS = {"none": "--remove", "read": "--read", "write": "--write"}
+
 
 def list_succession_warnings(core: Core) -> list[Finding]:
     """Return all of these warnings that concern this node's member."""
@@ -77,15 +79,16 @@ def list_domain_warnings(core: Core) -> list[Finding]:
 
 
 def list_lost_devices(core: Core) -> list[Finding]:
-    """Return a warning for each token that a member made for somebody else, and that ended when they left.
+    """Return warnings about the tokens that a member made for others, and that ended when that member went.
 
-    The administrators and the receivers of that member's services get it, until a later token has the same
-    name. The tokens of a removed member are left out, because they may have been made for an intruder.
+    The administrators and the receivers of that member's services get them, until a later token has the same
+    name. They get one warning for all that they can adopt. Among the others, the tokens of a removed member
+    are left out, because they may have been made for an intruder.
     """
     membership = core.membership
     me = membership.owner_of(core.identity.node)
     tokens = core.members.access_tokens.list_all(now())
-    warnings = []
+    warnings = _list_adoption_warnings(core, tokens)
     counts = Counter[MemberId]()
     for token in tokens:
         if me is None or counts[token.member] == WARNINGS_PER_MEMBER_MAX or not _is_lost(core, token):
@@ -106,21 +109,48 @@ def list_lost_devices(core: Core) -> list[Finding]:
     return warnings
 
 
+def _list_adoption_warnings(core: Core, tokens: Sequence[AccessToken]) -> list[Finding]:
+    names: dict[MemberId, list[str]] = {}
+    for token in core.members.token_adoption.list_adoptable(now()):
+        if not _is_replaced(core, token, tokens):
+            names.setdefault(token.member, []).append(token.grant.name)
+    warnings = []
+    for member, devices in names.items():
+        giver = core.member_name(member)
+        lost = f"The device {devices[0]} has lost its access, because its token was"
+        if len(devices) > 1:
+            lost = f"{len(devices)} devices have lost their access, because their tokens were"
+        text = f"{lost} from {giver}, who is no longer a member."
+        fixes = (Fix("adopt_tokens", value=giver),)
+        subject = Subject(member, giver, tuple(_list_receivers(core.catalog.services(), member)))
+        warnings.append(Finding("warning", kinds.DEVICE_LOST_ACCESS.code, text, fixes=fixes, subject=subject))
+    return warnings
+
+
 def _is_lost(core: Core, token: AccessToken) -> bool:
-    """Return whether the token is for somebody else, and would be in use if its issuer had not left."""
-    if token.state != "void" or token.grant.personal:
+    """Return whether the token is for somebody else, and would be in use if its member had not left.
+
+    One that can be adopted is not lost.
+    """
+    if token.state != "void" or token.grant.personal or token.is_adoptable:
         return False
     left_s = core.membership.left_s(token.member)
     return left_s is not None and token.expires_s > (left_s if token.grant.sliding else now().wall_s)
 
 
 def _is_replaced(core: Core, token: AccessToken, tokens: Sequence[AccessToken]) -> bool:
-    left_s = core.membership.left_s(token.member) or 0.0
+    departure = core.membership.former_member(token.member)
+    left_s = departure.at_s if departure else 0.0
     for other in tokens:
         is_namesake = other.grant.name.casefold() == token.grant.name.casefold()
         # The device's owner may have joined since, and made a personal token for it.
         is_for_it = not other.grant.personal or other.record.stamp.wall_ms > left_s * 1000
-        if is_namesake and is_for_it and other.record.stamp > token.record.stamp:
+        if (
+            is_namesake
+            and is_for_it
+            and other.member != token.member
+            and other.record.stamp > token.record.stamp
+        ):
             return True
     return False
 
@@ -132,12 +162,17 @@ def _list_receivers(services: Sequence[Service], giver: MemberId) -> list[Member
 
 
 def _format_token_arguments(core: Core, token: AccessToken) -> str:
-    """Return the arguments of `colla token create` for a token with the same name and services."""
+    """Return the arguments of `colla token create` for a token with the same name and access."""
     name = token.grant.name
     # The issuer chose the name, which must neither end the command nor become an option.
     if "`" in name or name.startswith("-"):
         name = "NAME"
-    services = [core.catalog.service(service) for service in token.grant.services]
-    names = [core.display_name(service) for service in services if service]
-    # Without any service, the new token would open all of them.
-    return shlex.join([name, *(names or ["SERVICE"] if services else [])])
+    scope = core.members.token_adoption.find_scope(token)
+    arguments = []
+    for entry in scope.entries:
+        if service := core.catalog.service(entry.service):
+            arguments += [_ACCESS_OPTIONS[entry.access], core.display_name(service)]
+    if scope.others == "none":
+        # Without any service, the new token would open all of them.
+        return shlex.join([name, *(arguments or ["SERVICE"])])
+    return shlex.join([name, "--all", *(["--read-only"] if scope.others == "read" else []), *arguments])

@@ -1,4 +1,4 @@
-"""API routes that create, list, renew and revoke access tokens, and their warnings and audit log entries."""
+"""API routes that manage access tokens, and their warnings and audit log entries."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from msgspec.structs import replace
 from colla.api.tokens import (
     AccessLink,
     AccessTokenInfo,
+    TokenAdoptionRequest,
+    TokenChangeRequest,
+    TokenChangeResponse,
     TokenCreateRequest,
     TokenCreateResponse,
     TokenRevokeResponse,
 )
 from colla.core.members.access_tokens import (
     AccessToken,
+    ChangeAccessToken,
     CreateAccessToken,
     RenewAccessToken,
     RevokeAccessToken,
@@ -23,6 +27,7 @@ from colla.core.members.access_tokens import (
     derive_token_key,
     make_password,
 )
+from colla.core.members.token_adoption import AdoptAccessTokens
 from colla.core.node import Core
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.domains import GroupDomain
@@ -32,9 +37,10 @@ from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.token_limits import build_scope, change_scope, warn_about_limits
 from colla.node.ingress.lan_gateway import build_lan_links
 from colla.node.ingress.single_sign_on import describe_token_user
-from colla.node.ingress.token_lookup import can_use, find_exposure
+from colla.node.ingress.token_lookup import find_exposure
 from colla.node.runner import now
 
 ID_CHARS_MIN = 6
@@ -45,8 +51,13 @@ routes = RouteTable()
 @routes.get("tokens", dashboard="write")
 async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
     """List all access tokens of the group, oldest first."""
+    adoption = call.core.members.token_adoption
+    scopes = {token.id: adoption.find_scope(token) for token in adoption.list_adoptable(now())}
     return tuple(
-        _describe_token(call.core, token) for token in call.core.members.access_tokens.list_all(now())
+        replace(_describe_token(call.core, replace(token, scope=scopes[token.id])), is_adoptable=True)
+        if token.id in scopes
+        else _describe_token(call.core, token)
+        for token in call.core.members.access_tokens.list_all(now())
     )
 
 
@@ -55,24 +66,25 @@ async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
 )
 async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
-    services = tuple(call.require_service(name).id for name in call.body.services)
-    for service in map(call.require_service, call.body.services):
-        if not can_use(call.core, service, call.core.context.require_member()):
-            text = f"You may not use {service.name}, so a token of yours cannot open it."
-            raise CollaError("bad_token", text, f"Ask {call.core.member_name(service.owner)}.")
+    scope = build_scope(call, call.body)
     password = make_password(secrets.token_bytes(16))
     https_key = derive_token_key(call.core.identity.group, password)
     lan_password = derive_lan_password(https_key)
     key = derive_token_key(call.core.identity.group, lan_password)
     body = call.body
-    if (body.dashboard or body.operator_domain) and (body.services or not body.personal):
-        text = "A token that opens the dashboard must be personal and for all services."
-        raise CollaError("bad_token", text, "Make it personal, and list no services.")
     domain = _resolve_operator_domain(call)
     operated = domain.name if domain else ""
     await call.submit(
         CreateAccessToken(
-            key, body.name, services, body.ttl_s, body.personal, operated, body.dashboard, https_key.public
+            key,
+            body.name,
+            (),
+            body.ttl_s,
+            body.personal,
+            operated,
+            body.dashboard,
+            https_key.public,
+            scope=scope,
         )
     )
     gateways = call.node.gateway
@@ -83,11 +95,13 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
         # Any other gateway that saw this password could act as the member.
         link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
         links = [candidate for candidate in links if candidate.link == link]
-    token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
+    created = _find_token(call.core, key.public.hex())
+    token = _describe_token(call.core, created)
+    findings = warn_about_limits(call.core, [created])
     if not links:
-        return TokenCreateResponse(token, password if token.dashboard else lan_password, "", {})
+        return TokenCreateResponse(token, password if token.dashboard else lan_password, "", {}, (), findings)
     best = min(links, key=_rank_link)
-    return TokenCreateResponse(token, best.password, best.link, best.addresses, tuple(links))
+    return TokenCreateResponse(token, best.password, best.link, best.addresses, tuple(links), findings)
 
 
 def _rank_link(link: AccessLink) -> tuple[bool, bool, int]:
@@ -130,6 +144,49 @@ async def _renew_token(call: ApiCall[None]) -> AccessTokenInfo:
     return _describe_token(call.core, _find_token(call.core, found.id.hex()))
 
 
+@routes.post(
+    "tokens/{id}/access",
+    "not_found",
+    "not_allowed",
+    "bad_token",
+    "not_a_member",
+    *WRITE_ERRORS,
+    dashboard="write",
+)
+async def _change_token(call: ApiCall[TokenChangeRequest]) -> TokenChangeResponse:
+    """Change which services one of the caller's access tokens opens, and where it may write."""
+    found = _find_token(call.core, call.path["id"])
+    durable_nodes = await call.submit(ChangeAccessToken(found.id, change_scope(call, found, call.body)))
+    return _describe_change(call.core, [found], durable_nodes)
+
+
+@routes.post(
+    "token-adoptions",
+    "not_found",
+    "not_allowed",
+    "bad_token",
+    "not_a_member",
+    *WRITE_ERRORS,
+    dashboard="write",
+)
+async def _adopt_tokens(call: ApiCall[TokenAdoptionRequest]) -> TokenChangeResponse:
+    """Continue access tokens of former members on the caller's behalf, so that they need no new code."""
+    tokens = {token.id.hex(): token for token in call.core.members.access_tokens.list_all(now())}
+    if unknown := [text for text in call.body.ids if text not in tokens]:
+        hint = "`colla token ls --json` shows the IDs in full."
+        raise CollaError("not_found", f"No access token has the ID {unknown[0]!r}.", hint)
+    found = [tokens[text] for text in call.body.ids]
+    durable_nodes = await call.submit(AdoptAccessTokens(tuple(token.id for token in found)))
+    return _describe_change(call.core, found, durable_nodes)
+
+
+def _describe_change(core: Core, before: list[AccessToken], durable_nodes: int) -> TokenChangeResponse:
+    ids = {token.id for token in before}
+    tokens = [token for token in core.members.access_tokens.list_all(now()) if token.id in ids]
+    described = tuple(_describe_token(core, token) for token in tokens)
+    return TokenChangeResponse(described, durable_nodes, warn_about_limits(core, tokens))
+
+
 def list_token_warnings(core: Core) -> list[Finding]:
     """Return a warning for each access token of the local member that expires soon or is suspended."""
     me = core.membership.owner_of(core.identity.node)
@@ -159,41 +216,52 @@ def _find_token(core: Core, text: str) -> AccessToken:
 
 
 def _describe_token(core: Core, token: AccessToken) -> AccessTokenInfo:
-    known = [(service, core.catalog.service(service)) for service in token.grant.services]
-    names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
-    issuer = core.member_name(token.member)
+    access = {}
+    for entry in token.scope.entries:
+        service = core.catalog.service(entry.service)
+        if service is None:
+            access[short_id(entry.service)] = entry.access
+        elif not token.leaves_out(service):
+            access[core.display_name(service)] = entry.access
     user = describe_token_user(core, token).name
     return AccessTokenInfo(
         token.id.hex(),
         token.grant.name,
-        issuer,
-        names,
+        core.member_name(token.member),
+        tuple(access) if token.scope.others == "none" else (),
         token.expires_s,
         token.state,
         user,
-        token.grant.operator_domain,
+        token.operator_domain,
         token.opens_dashboard,
         sliding=token.grant.sliding,
         used_at_s=token.used_s,
+        others=token.scope.others,
+        access=access,
+        adopted_from="" if token.issuer == token.member else core.member_name(token.issuer),
     )
 
 
 def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
-    """Yield an audit log entry for the creation, the last renewal and the revocation of each access token.
+    """Yield audit log entries for each access token. Only a member's latest change and renewal are kept.
 
-    Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`,
-    `token_renewed` or `token_revoked`), and a description for display.
+    Each entry is the signed record of the change, which gives its time and author, the kind (such as
+    `token_created`), and a description for display.
     """
     for token in core.members.access_tokens.list_all(now()):
-        token_info = _describe_token(core, token)
-        description = f"the access token {short_id(token.id)} ({token_info.name})"
-        yield (
-            token.record,
-            "token_created",
-            f"{token_info.member} created {description} for {token_info.describe_scope()}",
-        )
-        if token.renewal is not None:
-            yield token.renewal, "token_renewed", f"{token_info.member} renewed {description}"
+        description = f"the access token {short_id(token.id)} ({token.grant.name})"
+        for tenure in token.tenures:
+            member = core.member_name(tenure.member)
+            if tenure.start is token.record:
+                scope = _describe_token(core, replace(token, scope=token.grant.first_scope)).describe_scope()
+                yield tenure.start, "token_created", f"{member} created {description} for {scope}"
+            else:
+                yield tenure.start, "token_adopted", f"{member} adopted {description}"
+            for change in tenure.changes:
+                scope = _describe_token(core, replace(token, scope=tenure.scope)).describe_scope()
+                yield change, "token_changed", f"{member} changed {description} to open {scope}"
+            if tenure.renewal and (renewal := tenure.renewal_body) and not renewal.keeps_expiry:
+                yield tenure.renewal, "token_renewed", f"{member} renewed {description}"
         if token.revocation is not None:
             writer = core.membership.author_of(token.revocation)
             yield (

@@ -100,6 +100,8 @@ from colla.tasks import discard_exception, spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
 MEMBERS_ONLY = "This service is only for members of its group. Access it through a member's local gateway."
+READ_ONLY_LINE = "\r\nX-Colla-Read-Only: 1"
+"""Ends the identity headers of a caller who may only read."""
 UNKNOWN_RTT_S = 0.05
 """The round-trip time assumed for a node without a measurement when the nearest replica is chosen."""
 RTT_CACHE_S = 1.0
@@ -469,6 +471,7 @@ class NodeTunnels:
                 check_own_host(self._core(), service, head)
             is_for_oidc = is_oidc_request(service, head)
             is_anonymous = _is_anonymous(self._core(), identity)
+            stream.is_read_only = identity.endswith(READ_ONLY_LINE)
             head = apply_trusted_header(self._core(), service, head, identity)
             return head + sign_identity_headers(identity, key).encode()
 
@@ -485,7 +488,7 @@ class NodeTunnels:
             transfer = self._volumes.get_chunk_transfer(header.service)
             policy = VolumeRequestPolicy(ingest, transfer, connect, find_reads, peer)
         reconnect = policy.connect if policy else connect
-        stream = IdentityProxyStream(
+        stream: IdentityProxyStream = IdentityProxyStream(
             await reconnect(), add_identity, reconnect, prepare, delivery_reports=header.delivery_reports
         )
         if (deployed := self._core().catalog.service(header.service)) is not None:
@@ -588,6 +591,8 @@ def authorize_tunnel(
 ) -> AccessLevel:
     """Return whether `build_identity_headers` identifies a tunnel's caller. Raises like that function."""
     identity = build_identity_headers(core, peer, header, port)
+    if identity.endswith(READ_ONLY_LINE):
+        return AccessLevel.READ_ONLY
     return AccessLevel.ANONYMOUS if _is_anonymous(core, identity) else AccessLevel.IDENTIFIED
 
 
@@ -662,10 +667,14 @@ def _identify_caller(
             _require_use(core, target, token.member, port)
             if token.leaves_out(target):
                 raise _refuse("This service has a restricted audience. Ask for a token that names it.")
+            may_write = token.may_write(target.id)
+            if not may_write and port is None and target.specification.raw_tcp:
+                raise _refuse("This access token may only read, which colla can enforce only for HTTP.")
             return (
                 _format_member(core, token.member)
                 + _format_header("Token-Name", quote(token.grant.name))
                 + _format_header("Token-Id", token.id.hex())
+                + ("" if may_write else READ_ONLY_LINE)
             )
         case OwnLoginCaller():
             if port is not None or not may_forward_own_clients(core.membership, target, peer):

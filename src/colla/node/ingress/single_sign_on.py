@@ -65,7 +65,8 @@ def describe_token_user(core: Core, token: AccessToken) -> SignedInUser:
     if token.grant.personal:
         user = describe_member_user(core, token.member)
     else:
-        user = make_token_user(token.member, core.member_name(token.member), token.grant.name)
+        # An adoption must not cut the holder off from their accounts.
+        user = make_token_user(token.issuer, core.member_name(token.issuer), token.grant.name)
     return user._replace(credential=token.id)
 
 
@@ -221,7 +222,7 @@ def _has_access(core: Core, service: Service, user: SignedInUser) -> bool:
     member = MemberId(user.credential)
     if core.membership.member(member) is None:
         token = core.members.access_tokens.find_valid(user.credential, now())
-        if token is None or token.leaves_out(service):
+        if token is None or not token.allows(service.id) or token.leaves_out(service):
             return False
         member = token.member
     return may_use(core.membership, service, member)

@@ -174,18 +174,19 @@ class NodeAccessTokens:
         core = self._core()
         grant = token.grant
         group = core.membership.group_name
-        domain = core.domains.find(grant.operator_domain) if grant.operator_domain else None
+        domain = core.domains.find(grant.operator_domain) if token.operator_domain else None
         operates = (
             domain is not None
             and domain.name == grant.operator_domain
             and token.member == core.membership.owner_of(core.identity.node)
             and find_exposure(core, domain, token.member) is None
         )
+        scope = token.scope
         expires_s = None if grant.sliding else token.expires_s
         return TokenHolder(
             name=grant.name,
             group=group,
-            services=grant.services,
+            services=() if scope.others != "none" else tuple(entry.service for entry in scope.entries),
             expires_s=expires_s,
             member=core.member_name(token.member),
             report_use=partial(self._report_use, token.id),
@@ -204,7 +205,7 @@ class NodeAccessTokens:
     def _may_use(self, token: AccessToken, service_id: ServiceId) -> bool:
         core = self._core()
         service = core.catalog.service(service_id)
-        if service is None or not can_use(core, service, token.member):
+        if service is None or not token.allows(service_id) or not can_use(core, service, token.member):
             return False
         return service.specification.is_public or not token.leaves_out(service)
 
@@ -214,6 +215,10 @@ class NodeAccessTokens:
         if core.members.access_tokens.find_valid(key.public, now()) is None:
             key = self._derive_lan_key(key)
         return TokenCaller(self._make_proof(key, core.identity.node, service))
+
+    def may_write(self, caller: TokenCaller, service: ServiceId) -> bool:
+        token = self._core().members.access_tokens.find_valid(caller.proof[:KEY_BYTES], now())
+        return token is not None and token.may_write(service)
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
