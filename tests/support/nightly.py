@@ -123,7 +123,10 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
     "spread": ("tests/cluster/test_spread.py",),
-    "drive": ("tests/cluster/test_starter_drive.py",),
+    "drive": (
+        "tests/cluster/test_starter_drive.py",
+        "tests/cluster/test_token_limits.py",
+    ),
     "app-upgrades": (
         "tests/cluster/test_app_upgrade.py",
         "tests/cluster/test_recommended_apps.py",

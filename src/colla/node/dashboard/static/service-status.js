@@ -10,7 +10,7 @@ import {
 import { findPanel } from './finding-kinds.js'
 import { EnableOwnLogin, OwnLogin } from './own-login.js'
 import { formatSize, texts } from './texts.js'
-import { html } from './vendor/preact-htm.js'
+import { html, useState } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
 import { Findings, InviteButton } from './warnings.js'
 
@@ -122,18 +122,31 @@ function SecretsForm({ service, refresh }) {
 /** Sets who may use the service, and shows what that has done to its nodes. */
 function AudienceForm({ service, status, refresh }) {
   const [save, busy, notice, result, reset] = useAudienceChange(service.name, refresh)
-  const submit = form => save(new FormData(form).get('audience').split(/[\s,]+/).filter(Boolean))
+  const [isOpen, setOpen] = useState(false)
+  const [members] = usePoll(isOpen && 'members')
+  const submit = form => {
+    const chosen = new FormData(form).getAll('audience')
+    return save(chosen.length ? chosen : ['mine'])
+  }
+  const choice = (value, label) => html`<${Field} key=${value} type="checkbox" name="audience"
+    initial=${service.audience.includes(value)} ...${{ value, label }} />`
   const findings = result?.findings.filter(one => one.text !== service.exposure?.text) ?? []
   const dismiss = () => {
     reset()
     return refresh()
   }
-  return html`<details class="spaced"><summary>${labels.changeAudience}</summary>
-    <form onSubmit=${handleSubmit(submit)}>
-      <${Field} label=${labels.audience} name="audience" required hint=${labels.audienceHint}
-        initial=${service.audience.join(' ')} />
+  return html`<details class="spaced" onToggle=${event => setOpen(event.target.open)}>
+    <summary>${labels.changeAudience}</summary>
+    <${ErrorNotice} error=${members instanceof Error && members} />
+    ${Array.isArray(members) && html`<form onSubmit=${handleSubmit(submit)}>
+      <fieldset class="choices"><legend>${labels.audience}</legend>
+        ${choice('members', labels.allMembers)}
+        ${members.filter(({ name }) => name !== service.owner)
+          .map(({ name, role }) => choice(name, role === 'guest' ? labels.guest(name) : name))}
+      </fieldset>
+      <p class="muted">${labels.audienceHint}</p>
       <button aria-disabled=${busy}>${busy ? texts.working : labels.saveAudience}</button>
-    </form>
+    </form>`}
     <div class="spaced">
       ${notice}<${Findings} findings=${findings} status=${status} refresh=${dismiss} />
     </div>

@@ -243,7 +243,9 @@ export const texts = {
     finishSetup: 'Finish set-up',
     audience: 'Who may use it',
     audiences: { members: 'All members', mine: 'Only its owner and delegates' },
-    audienceHint: 'Names of members and guests, “members” for all but guests, or “mine” for nobody else.',
+    allMembers: 'All members, now and later, but no guests',
+    guest: name => `${name} (guest)`,
+    audienceHint: 'Its owner and delegates may always use it.',
     changeAudience: 'Change who may use it',
     saveAudience: 'Set audience',
     readers: 'Who can read its data',
@@ -348,6 +350,8 @@ export const texts = {
     example: 'my phone',
     scope: 'Apps',
     allServices: 'All but restricted apps',
+    eachService: 'Choose for each app',
+    readOnly: 'It may only read',
     lifetime: 'Expires after',
     lifetimes: [[0, '3 months without use'], [1, '1 day'], [7, '1 week'], [90, '3 months'], [365, '1 year']],
     identityHint: 'The phone gets an access token, with which it uses these apps under your name.',
@@ -372,9 +376,9 @@ export const texts = {
     views: 'may view the dashboard',
     operates: domain => `may make changes in the dashboard at ${domain}`,
     listTitle: 'Phones and other devices',
-    summary: ({ services, member, dashboard, sliding }, date) =>
-      `${list(services) || (dashboard ? 'All apps' : 'All but restricted apps')}, `
-      + `${sliding ? 'lasts while it is used' : `expires ${date}`}, created by ${member}`,
+    summary: ({ member, adopted_from, sliding }, date) =>
+      `${sliding ? 'lasts while it is used' : `expires ${date}`}, `
+      + (adopted_from ? `created by ${adopted_from} and adopted by ${member}` : `created by ${member}`),
     lastUse: at_s => at_s ? `Last used around ${formatTime(at_s)}` : 'Not used yet',
   },
   upgrade: {

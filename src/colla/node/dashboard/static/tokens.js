@@ -4,11 +4,13 @@ import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { findPanel } from './finding-kinds.js'
 import { formatTime, texts } from './texts.js'
-import { html } from './vendor/preact-htm.js'
+import { AccessFields, Adoptions, ChangeAccess, describeAccess, readNewAccess } from './token-access.js'
+import { html, useState } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
 
 const labels = texts.tokens
 const ALL_SERVICES = '*'
+const EACH_SERVICE = '?'
 const DAY_S = 86_400
 
 /** The warnings about the member's tokens that expire soon or are suspended. */
@@ -17,21 +19,25 @@ export const TokenWarnings = ({ status, refresh }) => html`<${Findings} ...${{ s
 
 export function AccessTokens({ status, me, tokens, refresh }) {
   const valid = tokens.filter(token => token.status === 'valid')
-  return html`<${TokenWarnings} ...${{ status, refresh }} /><div class="row">
+  return html`<${TokenWarnings} ...${{ status, refresh }} />
+  <${Adoptions} ...${{ status, tokens, refresh }} /><div class="row">
     <${TokenForm} ...${{ status, tokens, refresh }} />
-    ${valid.length > 0 && html`<${TokenList} tokens=${valid} ...${{ me, refresh }} />`}
+    ${valid.length > 0 && html`<${TokenList} tokens=${valid} ...${{ status, me, refresh }} />`}
   </div>`
 }
 
 function TokenForm({ status, tokens, refresh }) {
   const hasDomain = status.services.length > 0 && status.services.every(service => service.sign_in_page)
   const needsGateway = !status.node.contribution.gateway && !hasDomain
+  const [choice, setChoice] = useState(ALL_SERVICES)
   const [create, busy, error, created] = useAction(async form => {
     const fields = new FormData(form)
+    const access = choice === EACH_SERVICE ? readNewAccess(fields)
+      : { services: choice === ALL_SERVICES ? [] : [choice], read_only: fields.has('read_only') }
     if (needsGateway) await updateContribution({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
     const response = await request('POST', 'tokens', {
       name: fields.get('device'),
-      services: fields.get('service') === ALL_SERVICES ? [] : [fields.get('service')],
+      ...access,
       ttl_s: fields.get('days') * DAY_S || null,
       personal: fields.has('personal'),
     })
@@ -45,11 +51,14 @@ function TokenForm({ status, tokens, refresh }) {
     <form onSubmit=${handleSubmit(create)}>
       <label>${labels.device}<input name="device" required maxlength="64" placeholder=${labels.example} />
       </label>
-      <label>${labels.scope}<select name="service">
+      <label>${labels.scope}<select name="service" onChange=${event => setChoice(event.target.value)}>
         <option value=${ALL_SERVICES}>${labels.allServices}</option>
         ${status.services.filter(service => service.can_use)
           .map(({ id, name }) => html`<option key=${id} value=${name}>${name}</option>`)}
+        <option value=${EACH_SERVICE}>${labels.eachService}</option>
       </select></label>
+      ${choice === EACH_SERVICE ? html`<${AccessFields} status=${status} />` : html`
+        <label class="choice"><input type="checkbox" name="read_only" />${labels.readOnly}</label>`}
       <label>${labels.lifetime}<select name="days">
         ${labels.lifetimes.map(([days, text]) => html`<option key=${days} value=${days}>${text}</option>`)}
       </select></label>
@@ -59,6 +68,7 @@ function TokenForm({ status, tokens, refresh }) {
     </form>
     <${ErrorNotice} error=${error} />
     ${created && !hasEnded && html`<div role="status">
+      <div class="spaced"><${Findings} findings=${created.findings} ...${{ status, refresh }} /></div>
       <${Credential} way=${created} title=${describeLink(created)}>
         <${Findings} findings=${created.links.flatMap(one => one.findings)} ...${{ status, refresh }} />
       <//>
@@ -89,19 +99,20 @@ function describeLink({ link, links }) {
   return link.startsWith('https:') ? labels.scanAnywhere : labels.scan
 }
 
-function TokenList({ tokens, me, refresh }) {
+function TokenList({ status, tokens, me, refresh }) {
   const [revoke, busy, error] = useAction(id => request('DELETE', `tokens/${encode(id)}`), refresh)
   const canRevoke = token => me?.name === token.member || me?.role === 'administrator'
-  const describe = token => [labels.summary(token, formatTime(token.expires_at_s)),
+  const describe = token => [describeAccess(token), labels.summary(token, formatTime(token.expires_at_s)),
     token.operator_domain ? labels.operates(token.operator_domain) : token.dashboard && labels.views,
   ].filter(Boolean).join(', ')
   return html`<${Card} title=${labels.listTitle} id="tokens">
     <${ErrorNotice} error=${error} />
-    <ul class="list">${tokens.map(token => html`<li key=${token.id}>
+    <ul class="list divided">${tokens.map(token => html`<li key=${token.id}>
       <span>${token.name} <small>${labels.lastUse(token.used_at_s)}</small>
         <small>${describe(token)}</small></span>
       ${canRevoke(token) && html`<button type="button" disabled=${busy} onClick=${() => revoke(token.id)}
         aria-label=${`${texts.revoke}: ${token.name}`}>${texts.revoke}</button>`}
+      ${me?.name === token.member && html`<${ChangeAccess} ...${{ token, status, refresh }} />`}
     </li>`)}</ul>
   <//>`
 }

@@ -97,6 +97,7 @@ const labels = {
   confirmKeepNodes: service => `Let members outside the audience go on reading the data of ${service}?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
   reviewOffer: 'Review the offer',
+  adoptTokens: 'Choose which go on',
   replaceToken: 'Make a new code',
   takeDomain: 'Take it over',
   confirmTakeDomain: domain => `Become the owner of ${domain}?`,
@@ -209,6 +210,7 @@ const BUTTONS = {
     ask(...labels.renewToken, () => request('POST', `tokens/${encode(fix.value)}/renewal`)),
   revoke_token: ({ fix, ask }) =>
     ask(...labels.revokeToken, () => request('DELETE', `tokens/${encode(fix.value)}`)),
+  adopt_tokens: () => linkUnlessOpen('#/members', labels.adoptTokens),
   replace_token: () => linkUnlessOpen('#/settings/phone', labels.replaceToken),
   accept_transfer: showOffer,
   decline_transfer: showOffer,
