@@ -199,7 +199,7 @@ async def test_nuxt(node: RealNode, project: Path) -> None:
 
 async def test_next(node: RealNode, project: Path) -> None:
     # The default template fetches its fonts from Google during the build.
-    options = "--empty --js --app --use-npm --skip-install --disable-git --yes"
+    options = "--empty --app --use-npm --skip-install --disable-git --yes"
     await run(project.parent, f"npx create-next-app@latest shop {options}")
     write_files(project, NEXT_PAGE)
     async with deploy_and_open(node, project) as tab:

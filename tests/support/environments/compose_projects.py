@@ -20,7 +20,7 @@ from colla.project.compose import COMPOSE_NAMES, OVERRIDE_NAMES, find_compose
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, read_compose
 
-COMPOSE = next(Path(sys.prefix, "compose").glob("**/docker-compose"), None)
+COMPOSE = next(Path(sys.prefix, "compose-latest").glob("**/docker-compose"), None)
 """The program that `.ci/nightly compose-comparison` installs."""
 NAMES = ("A", "B", "ARGS", "TOKEN", "ENV_A")
 REFERENCES = (

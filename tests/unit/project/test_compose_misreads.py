@@ -196,6 +196,19 @@ def test_the_passwords_that_version_0_2_0_stored_stay(shop: Deployer) -> None:
     assert any(f"colla secret set SERVICE {name}" in warning for warning in project.plan.warnings)
 
 
+def test_an_empty_value_does_not_take_the_name_of_a_stored_password(shop: Deployer) -> None:
+    shop.secrets = {"DB_ENV_PASSWORD": "stored"}
+    shop.deploy(ENV_FILES | {"db/.env": "PASSWORD="})
+    assert shop.get_values("PASSWORD") == {"a": "", "b": "stored"}
+
+
+def test_a_generated_password_stays_with_its_included_project(shop: Deployer) -> None:
+    shop.secrets = {"DB_PASSWORD": "generated"}
+    database = INCLUDES["a/compose.yaml"].replace("'a:", "'postgres:")
+    shop.deploy(INCLUDES | {"a/compose.yaml": database, "a/.env": "DB_PASSWORD="})
+    assert shop.get_values("P") == {"a": "generated", "b": "rose"}
+
+
 def set_variable(value: str) -> str:
     return f"services: {{web: {{environment: {{FROM: {value}}}}}}}"
 

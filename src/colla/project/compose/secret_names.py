@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 from colla.model.service import is_secret_name
@@ -20,7 +21,7 @@ class SecretClaim(NamedTuple):
 
     Attributes:
         origin: The file and the entry that the value comes from, or "" for a variable that no file sets.
-        value: The value there. It is None if there is none, and "" if colla would generate one.
+        value: The value there. It is None if there is none.
     """
 
     origin: str
@@ -41,18 +42,20 @@ class SecretNames:
         stored: The secrets of the deployed service.
         owners: Who keeps a name, as `find_owners` returned it after an earlier reading. Otherwise the first
             claim does.
+
+    Attributes:
+        generated: The names and origins for which colla generates a password if the value is empty.
     """
 
     def __init__(self, stored: Mapping[str, str | None], owners: Mapping[str, SecretClaim]) -> None:
         self._stored = stored
         self._owners = dict(owners)
+        self.generated: set[tuple[str, str]] = set()
         self._claims: dict[str, dict[str, SecretClaim]] = {}
 
     def assign(self, name: str, claim: SecretClaim, container: str = "") -> str:
         """Return `name`, or the name that `claim` gets instead. `container` is the one that reads it."""
         claims = self._claims.setdefault(name, {})
-        if not claim.origin:
-            claim = claims.setdefault("", claim)
         # One entry has several values if it refers to variables that differ between its readers.
         while claims.setdefault(claim.origin, claim) != claim:
             claim = claim._replace(origin=f"{claim.origin} {container}")
@@ -67,12 +70,14 @@ class SecretNames:
         """Return who should keep each name, if another claim has taken one of them, and otherwise `{}`."""
         owners = {}
         for name, claims in self._claims.items():
-            stored = self._stored.get(to_secret_name(name))
             if candidates := [claim for claim in claims.values() if not self._has_own_secret(name, claim)]:
-                owners[name] = min(
-                    candidates, key=lambda claim: (not stored or claim.value != stored, claim.value is None)
-                )
+                owners[name] = max(candidates, key=partial(self._rank, name))
         return {} if owners == self._owners else owners
+
+    def _rank(self, name: str, claim: SecretClaim) -> tuple[bool, bool]:
+        """Return whether the claim has the stored value, and whether it can have stored a value at all."""
+        is_stored = bool(claim.value) and claim.value == self._stored.get(to_secret_name(name))
+        return is_stored, bool(claim.value) or (name, claim.origin) in self.generated
 
     def _has_own_secret(self, name: str, claim: SecretClaim) -> bool:
         return to_secret_name(_add_suffix(name, claim)) in self._stored

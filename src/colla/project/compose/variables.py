@@ -349,7 +349,9 @@ class ComposeVariables:
         """Return the name under which the current project's variable is stored. A flag sets it for all."""
         if self._is_given(name):
             return name
-        claim = self.dotenv.get(name) or SecretClaim("", "" if self._is_generated(name) else None)
+        claim = self.dotenv.get(name, _NO_CLAIM)
+        if self._is_generated(name):
+            self.names.generated.add((name, claim.origin))
         return self._claim_name(name, claim, "")
 
     def _claim_name(self, name: str, claim: SecretClaim, container: str) -> str:
