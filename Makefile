@@ -62,6 +62,7 @@ check: $(INSTALLED) ## check formatting, lint rules, types and import layers
 	@$(BIN)/ruff format --check --quiet . || { echo "Run make format to fix the formatting." >&2; exit 1; }
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
+	@$(BIN)/mypy --config-file tools/mypy_recipes.toml
 	@$(BIN)/lint-imports --no-cache --no-logo
 
 trace-diff: $(INSTALLED) ## compare simulation traces with those of another commit (REV=HEAD, ARGS="--quick")
