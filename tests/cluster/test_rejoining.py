@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import json
 import shutil
+import signal
+import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,8 +19,10 @@ from support.waiting import eventually
 from colla import Client
 from colla.api.invites import InviteRequest
 from colla.api.paths import has_stored_data, list_archives
-from colla.cli.context import TIMED_OUT
+from colla.cli.context import INTERRUPTED, TIMED_OUT
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
+from colla.node.storage.group_directory import locate_paused_join, prepare_join
 from demo import wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(600)]
@@ -53,6 +57,40 @@ async def circle(tmp_path: Path) -> AsyncIterator[Circle]:
         await desk.run_colla("group", "recovery", "export", file := tmp_path / "my circle.recovery")
         invite = await ben.ask(lambda client: client.create_invite(InviteRequest()))
         yield Circle(desk, laptop, ben, file, invite.join_token)
+
+
+async def test_repeating_an_interrupted_join_finishes_it(circle: Circle) -> None:
+    laptop = circle.laptop
+    words = (*JOIN, "--member", "cleo")
+    command = await asyncio.create_subprocess_exec(*laptop.build_command(*words), stdin=subprocess.PIPE)
+    assert command.stdin is not None
+    command.stdin.write(f"Hi Cleo,\n> {circle.invite}.\n".encode())
+
+    async def is_admitted() -> bool:
+        return "cleo" in await circle.list_members()
+
+    await eventually(is_admitted)
+    command.send_signal(signal.SIGINT)
+    assert await command.wait() == INTERRUPTED
+    await laptop.run_colla(*words, stdin=circle.invite)
+    assert (await laptop.ask(Client.get_node)).member_name == "cleo"
+    assert (await circle.list_members())["cleo"] == 1
+
+
+async def test_a_join_whose_answer_was_lost_is_finished(circle: Circle, tmp_path: Path) -> None:
+    laptop = circle.laptop
+    words = (*JOIN, "--member", "cleo")
+    prepared = prepare_join(
+        laptop.home, circle.invite, "cleo", "laptop", NO_CONTRIBUTION, lan_discovery=False
+    )
+    shutil.copytree(prepared, tmp_path / "before")
+    await laptop.run_colla(*words, stdin=circle.invite)
+    await laptop.run_colla("down")
+    shutil.rmtree(prepared)
+    (tmp_path / "before").rename(locate_paused_join(laptop.home, circle.invite))
+    await laptop.run_colla(*words, stdin=circle.invite)
+    assert (await laptop.ask(Client.get_node)).member_name == "cleo"
+    assert (await circle.list_members())["cleo"] == 1
 
 
 async def test_a_taken_name_leads_to_the_recovery_file(circle: Circle) -> None:
