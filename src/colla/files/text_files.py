@@ -14,6 +14,7 @@ import re
 import stat
 import sys
 import tomllib
+import unicodedata
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -131,6 +132,8 @@ def read_table(path: Path) -> dict[str, Any]:
         return _check_depth(json.loads(read_text_file(path, "replace") or "{}"))
     except RecursionError:
         problem = str(_too_deep_error())
+    except json.JSONDecodeError as error:
+        problem = _describe_syntax_error(error)
     except ValueError as error:
         problem = str(error)
     raise TextFileError("unreadable", path, f"is invalid: {problem}", "Correct the file, and try again.")
@@ -158,6 +161,8 @@ def parse_toml(text: str) -> dict[str, Any]:
         return _check_depth(tomllib.loads(text))
     except RecursionError:
         raise _too_deep_error() from None
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(_describe_syntax_error(error)) from None
 
 
 def read_stdin_lines() -> Iterator[str]:
@@ -199,6 +204,12 @@ def _check_depth(table: Any) -> dict[str, Any]:
     if level:
         raise _too_deep_error()
     return table
+
+
+def _describe_syntax_error(error: json.JSONDecodeError | tomllib.TOMLDecodeError) -> str:
+    """Name the offending character if it may only look right, as spaces and quotes from a web page do."""
+    name = "" if (found := error.doc[error.pos : error.pos + 1]).isascii() else unicodedata.name(found, "")
+    return f"{error}, at a {name.lower()}" if name else str(error)
 
 
 def _too_deep_error() -> ValueError:

@@ -39,7 +39,8 @@ def split_command(line: str) -> tuple[str, ...]:
     the first one that fails ends the command.
 
     Raises:
-        CollaError: `bad_command` if a quote is not closed, or if it is unclear where a command ends.
+        CollaError: `bad_command` if a quote is not closed, or if it is unclear where a word or a command
+            ends.
     """
     line = line.replace("\r\n", "\n").strip()
     commands = _split_lines(line)
@@ -72,6 +73,9 @@ def _split_lines(text: str) -> list[str] | None:
     """Return the commands on the lines of `text` without comments, or None if only a shell can tell them."""
     text = _SHELL_PART.sub(lambda part: part["quoted"] or "", text)
     syntax = _hide_quoted(text)
+    if "\N{NO-BREAK SPACE}" in syntax and "<<" not in syntax:
+        message = f"The command {text!r} has a no-break space, which does not separate words."
+        raise CollaError("bad_command", message, "Type its spaces again, or quote that word.")
     if _COMPOUND.search(syntax) or "$(" in text or "`" in text:
         return None
     lines = [text[line.start() : line.end()].strip() for line in _COMMAND_LINE.finditer(syntax)]

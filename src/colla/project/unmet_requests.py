@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from colla.files.text_files import read_optional_table
+from colla.files.text_files import TextFileError, read_optional_table, read_table
 from colla.model.service import Specification
 from colla.project.frameworks import BuildSteps
 
@@ -44,6 +44,7 @@ def list_unmet_requests(
 ) -> Iterator[str]:
     """Yield a warning for each request that the service does not meet. Raises `CollaError` (`too_large`)."""
     if specification.environment in ("process", "container"):
+        yield from _describe_malformed(project)
         manifest = _read_table(project / "app.json")
         for key in filter(manifest.get, APP_JSON_HINTS):
             yield f"colla does not apply `{key}` in app.json. {APP_JSON_HINTS[key]}"
@@ -67,6 +68,14 @@ def list_unmet_requests(
         if is_needed and not (project / installed).exists():
             yield f"colla did not install the packages in {name}. If needed, put them in {installed}."
     yield from _describe_skipped_scripts(project, specification, build)
+
+
+def _describe_malformed(project: Path) -> Iterator[str]:
+    for path in filter(Path.is_file, (project / "app.json", project / "composer.json")):
+        try:
+            read_table(path)
+        except TextFileError as error:
+            yield f"colla ignores {path.name}, which {error.problem}."
 
 
 def _describe_skipped_scripts(

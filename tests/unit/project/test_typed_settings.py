@@ -10,6 +10,7 @@ from support.error_codes import raises_code
 
 from colla.model.processes import split_command
 from colla.project.deploy_plan import DeployOptions, DeployPlan, plan_deploy
+from colla.project.unmet_requests import list_unmet_requests
 
 
 def plan(directory: Path, toml: str = "", procfile: str = "web: ./app") -> DeployPlan:
@@ -109,6 +110,25 @@ def test_other_setting_below_env_is_a_variable_with_a_warning(tmp_path: Path) ->
     found = plan(tmp_path, '[env]\nAUDIENCE = "api"\nreplicas = 3\n')
     assert (found.specification.env, found.replicas) == ({"AUDIENCE": "api", "replicas": "3"}, 1)
     assert len(found.warnings) == 1 and "`replicas` is below [env]" in found.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("toml", "code", "cause"),
+    [
+        ('name =\xa0"shop"', "bad_colla_toml", "line 1.*no-break space"),
+        ("name = \u201cshop\u201d", "bad_colla_toml", "line 1.*left double quotation mark"),
+        ('command = "./app --port\xa080"', "bad_command", "no-break space"),
+    ],
+)
+def test_characters_from_a_web_page_are_named(tmp_path: Path, toml: str, code: str, cause: str) -> None:
+    with raises_code(code, match=cause):
+        plan(tmp_path, toml)
+
+
+def test_malformed_manifest_is_named(tmp_path: Path) -> None:
+    (tmp_path / "composer.json").write_text('{"require": {"php": ">=8.4",}}')
+    (warning,) = list_unmet_requests(tmp_path, plan(tmp_path).specification, None)
+    assert "composer.json" in warning and "trailing comma" in warning
 
 
 def test_memory_in_another_unit_is_refused(tmp_path: Path) -> None:
