@@ -27,6 +27,12 @@ LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")
 def open_tar(source: Path | IO[bytes], mode: Literal["r", "r:"] = "r") -> tarfile.TarFile:
     """Open an archive for reading, which raises `ValueError` at a hostile header. Never let it extract."""
     path, file = (source, None) if isinstance(source, Path) else (None, source)
+    if path is not None:
+        with path.open("rb") as start:
+            if not any(start.read(tarfile.BLOCKSIZE)):
+                mode = (
+                    "r:"  # lzma would take the zeros of an unfinished download for data, and read them all.
+                )
     return tarfile.open(path, mode, fileobj=file, encoding="utf-8", tarinfo=_BoundedTarInfo)
 
 

@@ -36,9 +36,8 @@ _ENCODINGS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
     (codecs.BOM_UTF8, "utf-8-sig"),
 )
-_DEEP_TOML_KEY: Final = re.compile(
-    rf"""(?m)^[ \t\[]*+(?:(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){{{DEPTH_MAX}}}"""
-)
+_TOML_KEY_PART: Final = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+"""
+_DEEP_TOML_KEY: Final = re.compile(rf"(?m)(?:^|[{{,])[ \t\[]*+(?:{_TOML_KEY_PART}){{{DEPTH_MAX}}}")
 """tomllib needs quadratic time and memory for the parts of a dotted key."""
 
 
@@ -92,6 +91,11 @@ def read_text_file(
         problem = f"cannot be read: {error.strerror}"
         raise TextFileError("unreadable", path, problem, "Check its path and permissions.") from error
     return text if keep_line_endings else _unify_line_endings(text)
+
+
+def is_present(path: Path) -> bool:
+    """Return whether an optional file is there. A pipe counts, so that it is refused instead of ignored."""
+    return path.exists() and not path.is_dir()
 
 
 def read_text_stream(

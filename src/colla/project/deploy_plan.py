@@ -45,6 +45,7 @@ from colla.model.service import (
     REPLICAS_MAX,
     SECONDS_MAX,
     USED_PATTERN,
+    WORKERS_MAX,
     AppOrigin,
     HealthCheck,
     JobSpec,
@@ -829,7 +830,8 @@ def _add_workers_and_jobs(
         name: JobSpec(job.schedule, read(job.command), job.time_zone, job.timeout_s)
         for name, job in settings.jobs.items()
     }
-    workers = {name: read(line) for name, line in lines.items() if line}
+    enabled = [name for name, line in lines.items() if line][: WORKERS_MAX + 1]  # One too many is refused.
+    workers = {name: read(lines[name]) for name in enabled}
     specification = msgspec.structs.replace(specification, workers=workers, jobs=jobs)
     if is_program and not (specification.command or workers):
         message = f"{path} has no web process, and {SETTINGS_NAME} disables all of its workers."

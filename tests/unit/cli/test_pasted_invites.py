@@ -72,6 +72,7 @@ def test_invite_is_found(form: str, monkeypatch: pytest.MonkeyPatch, tmp_path: P
         ("Hi Ben,\nsee you", "invite_malformed", "no invite"),
         (f"Hi Ben,\n{TOKEN[:90]}\nSee you. It starts with colla3", "invite_truncated", "end"),
         (f"> {WRONG}\n> It starts with colla3", "invite_malformed", "wrong"),
+        pytest.param("a\n" * 40_000 + TOKEN, "invite_malformed", "first 64 KiB", id="long"),
         (f"Here: colla4{TOKEN[6:]}", "invite_version", "version"),
     ],
 )

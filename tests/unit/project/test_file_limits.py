@@ -17,7 +17,9 @@ from colla.cli.secret import read_secret_values
 from colla.files import htaccess
 from colla.model.errors import CollaError
 from colla.node.storage.settings import read_settings
+from colla.project.compose.project import read_compose
 from colla.project.deploy_plan import DeployOptions, plan_deploy
+from colla.project.images import unpack_image
 from colla.project.requirement_sources import request_settings, request_sources
 
 MIB = 1 << 20
@@ -35,6 +37,7 @@ DEEP_TOML = {
     "tables": "a = " + "{a=" * 100_000,
     "key": "a." * 100_000 + "a = 1",
     "many keys": "".join(f"k{index}.{'a.' * 900}a = 1\n" for index in range(500)),
+    "inline keys": "".join(f"k{index} = {{{'a.' * 900}a = 1}}\n" for index in range(500)),
     "header": f"[{'a.' * 900}a]",
 }
 
@@ -96,6 +99,20 @@ def test_huge_htaccess_is_refused(tmp_path: Path) -> None:
 def test_pipe_in_a_project_is_not_waited_for(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / name)
     assert_refused(lambda: plan_deploy(tmp_path, PROGRAM), name, "not a regular file")
+
+
+@pytest.mark.parametrize("name", [".env", "compose.override.yaml", "key"])
+def test_pipe_in_a_compose_project_is_not_ignored(tmp_path: Path, name: str) -> None:
+    text = "name: shop\nservices: {web: {image: web, secrets: [key]}}\nsecrets: {key: {file: ./key}}"
+    (tmp_path / "compose.yaml").write_text(text)
+    os.mkfifo(tmp_path / name)
+    assert_refused(lambda: read_compose(tmp_path / "compose.yaml"), name, "not a regular file")
+
+
+def test_image_archive_of_zeros_is_not_read_through(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lzma.LZMAFile", lambda *_, **__: pytest.fail("lzma reads zeros without end"))
+    archive = write_sparse_file(tmp_path / "image.tar")
+    assert_refused(lambda: unpack_image(archive, tmp_path / "image"), "not an image")
 
 
 @pytest.mark.parametrize("reader", USER_FILE_READERS)

@@ -75,6 +75,7 @@ They are also stored outside the database, so that its corruption cannot lose th
 """
 
 _SENDER = re.compile(r"^.{0,80}?(?:: |>)")
+MESSAGE_CHARS_MAX = 64 << 10
 TEMP_STALE_AFTER_S = 3600.0
 NAME_SUFFIX_MAX = 100
 JOIN_RETRY_S = 5.0
@@ -262,7 +263,13 @@ def extract_join_token(lines: Iterable[str], *, is_terminal: bool = False) -> st
     whole = JoinTokenSearch()
     without_senders = JoinTokenSearch()
     is_empty = True
-    for line in lines:
+    left = MESSAGE_CHARS_MAX
+    for whole_line in lines:
+        if left <= 0:
+            message = f"The first {MESSAGE_CHARS_MAX >> 10} KiB of the text contain no invite."
+            raise CollaError("invite_malformed", message, "Copy only the invite, which begins with 'colla3'.")
+        line = whole_line[:left]
+        left -= len(line) + 1
         if "format_version" in line:
             message = "This is a recovery file with other text before it."
             raise CollaError("bad_recovery_file", message, "Remove everything before its first {.")

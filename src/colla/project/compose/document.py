@@ -14,6 +14,7 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
+from colla.files.text_files import is_present
 from colla.model.errors import CollaError
 from colla.model.single_sign_on import OIDC_CLIENT_SECRET
 from colla.project.compose import COMPOSE_NAMES, OVERRIDE_NAMES
@@ -36,7 +37,7 @@ from colla.project.compose.variables import ComposeVariables
 from colla.project.compose.yaml_file import RESET_KEYS_MARKER, YamlFile
 from colla.project.grants import require_grants
 
-VALUES_MAX: Final = 200_000
+VALUES_MAX: Final = 50_000
 DEPTH_MAX: Final = 32
 FILES_MAX: Final = 64
 SECTIONS: Final = ("services", "volumes", "networks", "configs", "secrets", EXTENSION_KEY)
@@ -121,7 +122,7 @@ class ComposeLoader:
         overrides = [
             name
             for name in (OVERRIDE_NAMES if path.name in COMPOSE_NAMES else ())
-            if (compose_context.root / name).is_file() and (name.startswith(path.stem) or not is_named)
+            if is_present(compose_context.root / name) and (name.startswith(path.stem) or not is_named)
         ]
         return [compose_context.root / path.name, *map(compose_context.resolve_path, overrides[:1])]
 
@@ -139,7 +140,7 @@ class ComposeLoader:
     def _add_dotenv(self, directory: Path, env_files: list[Path]) -> None:
         """Add the variables of `env_files`, or else of the directory's `.env`, that are not set yet."""
         found: dict[str, SecretClaim] = {}
-        if not env_files and (directory / ".env").is_file():
+        if not env_files and is_present(directory / ".env"):
             env_files = [self._compose_context.resolve_path(".env", directory)]
         for path in env_files:
             found |= self._variables.read_env(path, {}, {name: claim.value for name, claim in found.items()})

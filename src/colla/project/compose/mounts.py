@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from colla.files.text_files import is_present
 from colla.model.base_url import URL_PLACEHOLDER
 from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount, Specification
 from colla.project.compose.bind_directories import classify_file, find_data, has_entries, is_source_code
@@ -500,7 +501,7 @@ class ComposeMounts:
     def _read_secret(self, name: str, entry: Any) -> Iterator[ContainerMount]:
         source, declared, mount = self._find_declaration("secrets", entry, "/run/secrets")
         path = self._compose_context.resolve_path(declared["file"]) if declared.get("file") else None
-        if path is not None and path.is_file():
+        if path is not None and is_present(path):
             self._compose_context.secret_files.add(path)
             yield self._mount_text(mount, self._store_file(source, path))
         else:
