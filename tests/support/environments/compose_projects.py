@@ -123,6 +123,8 @@ class ProjectGenerator:
         lines = [f"{key}: {value}" for key, value in keys.items()]
         if self._chance(3 * self._oddity):
             odd = self._pick(ODD_KEYS)
+            if directory == "base/":  # Compose overlooks a malformed key that the extending service replaces.
+                odd = "hostname: ~"
             lines = [*(line for line in lines if not line.startswith(odd.partition(":")[0])), odd]
         return lines
 

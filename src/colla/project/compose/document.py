@@ -185,9 +185,6 @@ class ComposeLoader:
         raw["services"] = keep_variables(self._compose_context.inputs, raw["services"])
         names = [name for name in raw["services"] if name != RESET_KEYS_MARKER]
         self._variables.scan_services({name: as_mapping(raw["services"][name]) for name in names})
-        for name in () if self._variables.coolify else names:
-            inherited = as_mapping(merged.get(name)) | self._load_base(path, directory, name, 0)
-            self._check_shapes(path, name, inherited)
         extension = raw.get(EXTENSION_KEY)
         if self._compose_context.inputs.options.oidc_redirects or (
             isinstance(extension, dict) and extension.get("oidc_redirects")
@@ -202,20 +199,28 @@ class ComposeLoader:
         for declared in (*found.get("configs", {}).values(), *found.get("secrets", {}).values()):
             if isinstance(declared, dict) and declared.get("file"):
                 declared["file"] = self._rebase_path(as_text(declared["file"]), directory)
-        found["services"] |= {name: self._load_service(path, directory, name, 0) for name in names}
+        for name in names:
+            found["services"][name] = self._load_service(
+                path, directory, name, as_mapping(merged.get(name)), 0
+            )
         return found
 
     def _check_shapes(self, path: Path, name: str, earlier: YamlMapping) -> None:
-        """Refuse a key of the wrong type. An empty one is fine if it may have a value from another file."""
+        """Refuse a key of a wrong type. As in Compose, one that adds to an `earlier` value may be looser."""
         service = as_mapping(self._parse(path)["services"][name])
         for shape, (types, keys) in SHAPES.items():
             for key in keys.split():
-                is_inherited = service.get(key) is None and key in earlier
-                if key in service and not isinstance(service[key], types) and not is_inherited:
+                value = service.get(key)
+                is_merged = key in earlier and (
+                    value is None or (isinstance(value, str) and types == (list, dict))
+                )
+                if key in service and not isinstance(value, types) and not is_merged:
                     line = self._files[path].find_line(service, key)
                     raise bad_compose_error(path, f"`{key}` of {name} in line {line} must be {shape}")
 
-    def _load_service(self, path: Path, directory: Path, name: str, depth: int) -> YamlMapping:
+    def _load_service(
+        self, path: Path, directory: Path, name: str, earlier: YamlMapping, depth: int
+    ) -> YamlMapping:
         services = self._parse(path)["services"]
         if name not in services or depth > DEPTH_MAX:
             raise ComposeValueError(
@@ -226,20 +231,18 @@ class ComposeLoader:
             entry_value = service.pop(key)
             with self._compose_context.collect_errors(f"{name}.{key}"):
                 service[key] = self._to_long_form(key, entry_value, directory)
-        if not service.pop("extends", None):
-            return service
-        return _merge(self._load_base(path, directory, name, depth), service)
-
-    def _load_base(self, path: Path, directory: Path, name: str, depth: int) -> YamlMapping:
-        """Return the service that `name` extends, or `{}`."""
-        written = as_mapping(self._parse(path)["services"][name]).get("extends")
-        if not (base := self._interpolate(written, (name, "extends"))):
-            return {}
-        base = base if isinstance(base, dict) else {"service": base}
-        if base.get("file"):
-            path = self._compose_context.resolve_path(as_text(base["file"]), directory)
-            directory = path.parent
-        return self._load_service(path, directory, as_text(base.get("service")), depth + 1)
+        base: YamlMapping = {}
+        if extends := service.pop("extends", None):
+            extends = extends if isinstance(extends, dict) else {"service": extends}
+            file = as_text(extends.get("file"))
+            base_path = self._compose_context.resolve_path(file, directory) if file else path
+            base_directory = base_path.parent if file else directory
+            base = self._load_service(
+                base_path, base_directory, as_text(extends.get("service")), earlier, depth + 1
+            )
+        if not self._variables.coolify:
+            self._check_shapes(path, name, earlier | base)
+        return _merge(base, service) if extends else service
 
     def _to_long_form(self, key: str, entry_value: Any, directory: Path) -> Any:
         if key == "extra_hosts" and isinstance(entry_value, dict):
