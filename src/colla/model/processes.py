@@ -23,7 +23,8 @@ JOB_LOG_PREFIX: Final = "job."
 RESERVED_WORKER_NAMES: Final = (WEB, "release", RUN_LOG_LABEL)
 NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 _SHELL_PART: Final = re.compile(
-    r"""(?P<quoted>\\.|'[^']*+'|"(?:\\.|[^"\\])*+"|\$\{[^{}]*+\})|(?<![^\s;&|])(?<!\\ )#[^\n]*+""", re.DOTALL
+    r"""(?P<quoted>\\.|'[^']*+'?|"(?:\\.|[^"\\])*+"?|\$\{[^{}]*+\})|(?<![^\s;&|])(?<!\\ )#[^\n]*+""",
+    re.DOTALL,
 )
 """Matches what a shell takes as part of one word, or a comment."""
 _COMPOUND: Final = re.compile(r"<<|\(|(?:^|[;&|\n])[ \t]*+(?:if|for|while|until|case|\{)\s")

@@ -21,10 +21,13 @@ ACCESS_SETTINGS: Final = ("audience", "runs_on", "used_by")
 USUAL_ENTRIES: Final = ("labels.name", "labels.environment", "workers.jobs")
 MOVE_HINT: Final = "Move that line to the top of the file, above every [section]."
 _TOML_PART: Final = re.compile(
-    r'"""(?:\\.|[^\\])*?"{3,5}' r"|'{3}.*?'{3,5}" r'|"(?:\\.|[^"\\])*+"' r"|'[^']*+'|#[^\n]*+"
+    r'"""(?:\\.|[^"\\]|"(?!""))*+"*+'
+    r"|'{3}(?:[^']|'(?!''))*+'*+"
+    r'|"(?:\\.|[^"\\])*+"?'
+    r"|'[^']*+'?|#[^\n]*+"
     r"|=[ \t]*+(?P<bare>[\w.:+-]++(?: \d[\w.:+-]*+)?)",
     re.DOTALL,
-)  # fmt: skip
+)
 """In valid TOML, this matches a string, a comment, or a key's value that is a number, a boolean or a date."""
 
 

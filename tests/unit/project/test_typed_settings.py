@@ -90,9 +90,9 @@ def test_procfile_has_comments(tmp_path: Path, line: str, command: tuple[str, ..
     ],
 )
 def test_values_stay_as_typed(tmp_path: Path, value: str) -> None:
-    toml = f'labels = {{v = {value}}}\nreplicas = 2\n[env]\nA = """x = 1.0""" # y = "\nV = {value} # new\n'
+    toml = f'labels = {{v = {value}}}\nreplicas = 2\n[env]\nA = """x = 1.0"""" # y = "\nV = {value} # new\n'
     found = plan(tmp_path, toml)
-    assert found.specification.env == {"A": "x = 1.0", "V": value}
+    assert found.specification.env == {"A": 'x = 1.0"', "V": value}
     assert (found.specification.labels, found.replicas) == ({"v": value}, 2)
 
 
