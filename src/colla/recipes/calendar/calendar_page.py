@@ -21,6 +21,7 @@ from event_forms import ChangeRefusedError, EventSeries, parse_time
 from radicale import httputils, item, storage
 from radicale.log import logger
 from radicale.web import internal
+from shared_login import is_read_only
 
 PAGE = Path(__file__).parent / "page"
 # Open Web Calendar is the package on PyPI that ships the scheduler. None of its Python code runs.
@@ -50,6 +51,11 @@ class Web(internal.Web):
         self._storage = storage.load(configuration)
 
     def get(self, environ, base_prefix, path, user, *more):
+        if is_read_only(environ) and path == "/.web/":
+            page = FILES[path][0].read_text("utf-8").replace("<html", '<html class="read-only"', 1)
+            return build_response(page, "text/html")
+        if is_read_only(environ) and path == "/.web/index.html":
+            return httputils.redirect(f"{base_prefix}/.web/")
         if path in FILES:
             file, kind = FILES[path]
             return build_response(file.read_text("utf-8"), kind)

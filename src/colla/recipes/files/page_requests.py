@@ -43,6 +43,7 @@ VIEWER_PARAMETERS = {"th", "edit", "zls", "zget"}
 """These ask copyparty for a thumbnail, its editor or an archive's content, instead of the file itself."""
 REGISTRATION = threading.Lock()
 NOT_IN_TRASH = "This is no longer in the trash."
+READ_ONLY_STYLE = '<link rel="stylesheet" href="/.page/read-only.css">'
 
 
 def guard(answer):
@@ -235,8 +236,18 @@ def list_directory(_log, _scandir, _lstat, folder, _throw):
             yield entry.name, entry.stat()
 
 
+def hide_changes(client):
+    """Take the controls that change files off a page. Raises `DAVError` (403) for the editor."""
+    if "edit" in client.uparam:
+        raise DAVError(HTTPStatus.FORBIDDEN, "You can read these files, but not edit them.")
+    client.can_write = client.can_move = client.can_delete = False
+    client.html_head += READ_ONLY_STYLE
+
+
 @guard
 def answer_get(client, answer=HttpCli.handle_get):
+    if "x-colla-read-only" in client.headers:  # colla refuses every change of this visitor.
+        hide_changes(client)
     if client.vpath.startswith(ASSET_PREFIXES):
         return answer(client)
     if "trash" in client.uparam:

@@ -5,6 +5,7 @@ import { VIEWER_ZONE, openEditor } from './editor.js'
 const DAY_MS = 86_400_000
 const REFRESH_MS = 60_000
 const IS_NARROW = innerWidth < 640
+const IS_READ_ONLY = document.documentElement.classList.contains('read-only')
 const { config, templates, locale } = scheduler
 const select = selector => document.querySelector(selector)
 const create = (tag, properties) => Object.assign(document.createElement(tag), properties)
@@ -14,12 +15,16 @@ const formatTime = scheduler.date.date_to_str('%Y-%m-%dT%H:%i')
 const parseTime = text => new Date(text.includes('T') ? text : `${text}T00:00`)
 const isAllDay = event => !event.occurrence.start.includes('T')
 const formatStart = event => event.start_date.toLocaleString([], { dateStyle: 'full', timeStyle: isAllDay(event) ? undefined : 'short' })
+// The end of an all-day event is the midnight after its last day.
+const formatPeriod = event => new Intl.DateTimeFormat([], { dateStyle: 'full', timeStyle: isAllDay(event) ? undefined : 'short' })
+  .formatRange(parseTime(event.occurrence.start), Math.max(parseTime(event.occurrence.start), parseTime(event.occurrence.end) - (isAllDay(event) ? 1 : 0)))
 const listEventButtons = () => [...document.querySelectorAll('#calendar [data-event-id]')]
 const viewButtons = document.querySelectorAll('nav [value]')
 
 async function request(query, options) {
   const response = await fetch(`events${query}`, options).catch(() => null)
   if (response?.ok) return response
+  if (response?.headers.get('X-Colla-Error') === 'read_only') throw new Error('You can only read this calendar now.')
   throw new Error(response?.status === 409 ? await response.text() : 'The calendar does not answer. Try again, or reload the page.')
 }
 
@@ -63,6 +68,7 @@ function describeProblem({ address, form, problem }) {
 }
 
 function addEvent(day) {
+  if (IS_READ_ONLY) return
   const start = new Date(day)
   if (scheduler.getState().mode !== 'week') start.setHours(12)
   start.setMinutes(0, 0, 0)
@@ -76,10 +82,10 @@ function addEvent(day) {
 function editEvent(shown) {
   const { stored, occurrence } = shown
   const edit = (heading, deleteQuestion, form, address) => openEditor({ heading, deleteQuestion, form, save: change => save(address, change) })
-  if (!stored.form.repeat) return edit('Edit event', 'Delete this event?', stored.form, stored.address)
+  if (!stored.form.repeat && !IS_READ_ONLY) return edit('Edit event', 'Delete this event?', stored.form, stored.address)
   const { form, recurrence_id } = occurrence
   select('#scope h2').textContent = form.title
-  select('#scope p').textContent = [formatStart(shown), form.location, form.notes].filter(Boolean).join('\n')
+  select('#scope p').textContent = [formatPeriod(shown), form.location, form.notes].filter(Boolean).join('\n')
   select('#scope form').onsubmit = event => {
     event.preventDefault()
     select('#scope').close()
