@@ -22,7 +22,7 @@ import aiohttp
 import pytest
 from playwright.async_api import Locator, Page
 from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
-from support.programs.recipe_process import RecipeProcess, run_recipe
+from support.programs.recipe_process import LIST_WIKI_ROUTES, RecipeProcess, run_recipe
 
 from colla.project.starter_apps import get_recipe_directory
 
@@ -372,30 +372,11 @@ async def create_full_page(person: aiohttp.ClientSession) -> str:
     return page
 
 
-LIST_ROUTES = """
-import json, os, runpy, waitress
-from django.urls import get_resolver
-from django.utils.regex_helper import normalize
-
-def walk(resolver, prefix):
-    for route in resolver.url_patterns:
-        # `normalize` gives a pattern's first form, and does not know alternatives.
-        pattern = prefix + route.pattern.regex.pattern.removeprefix("^").replace(".+/|", ".*")
-        if hasattr(route, "url_patterns"):
-            yield from walk(route, pattern)
-        else:
-            yield from normalize(pattern)
-
-waitress.serve = lambda *_, **__: print(json.dumps(list(walk(get_resolver(), "/"))))
-runpy.run_module("wiki_site", run_name="__main__", alter_sys=True)
-"""
-
-
 def list_routes(app: RecipeProcess, directory: Path) -> list[tuple[str, list[str]]]:
     """Return a format string and its parameters for each route that Django's resolver has for the wiki."""
     variables = {"COLLA_DATA": str(directory), "SECRET_KEY": "secret", "PORT": "0"}
     variables["PYTHONPYCACHEPREFIX"] = str(app.log.parent / "bytecode")
-    command = [str(app.python), "-c", LIST_ROUTES]
+    command = [str(app.python), "-c", LIST_WIKI_ROUTES]
     return list(json.loads(subprocess.check_output(command, cwd=get_recipe_directory("wiki"), env=variables)))
 
 

@@ -125,6 +125,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "spread": ("tests/cluster/test_spread.py",),
     "drive": (
         "tests/cluster/test_starter_drive.py",
+        "tests/cluster/test_starter_read_only.py",
         "tests/cluster/test_token_limits.py",
     ),
     "app-upgrades": (

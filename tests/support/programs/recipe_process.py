@@ -18,6 +18,25 @@ from colla.project.starter_apps import get_recipe_directory
 from support.free_ports import pick_port
 from support.waiting import eventually
 
+LIST_WIKI_ROUTES = """
+import json, os, runpy, waitress
+from django.urls import get_resolver
+from django.utils.regex_helper import normalize
+
+def walk(resolver, prefix):
+    for route in resolver.url_patterns:
+        # `normalize` gives a pattern's first form, and does not know alternatives.
+        pattern = prefix + route.pattern.regex.pattern.removeprefix("^").replace(".+/|", ".*")
+        if hasattr(route, "url_patterns"):
+            yield from walk(route, pattern)
+        else:
+            yield from normalize(pattern)
+
+waitress.serve = lambda *_, **__: print(json.dumps(list(walk(get_resolver(), "/"))))
+runpy.run_module("wiki_site", run_name="__main__", alter_sys=True)
+"""
+"""Prints a format string and its parameters for each route of the wiki, in place of serving it."""
+
 
 @dataclass
 class RecipeProcess:

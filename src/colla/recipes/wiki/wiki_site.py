@@ -1,4 +1,4 @@
-"""A Django site with django-wiki, in which everyone whom colla has identified is an editor."""
+"""A Django site with django-wiki, in which everyone whom colla has identified is an editor or a reader."""
 
 import os
 from datetime import datetime
@@ -49,6 +49,11 @@ def is_checkbox_attribute(tag, name, value):
     return name in ("checked", "disabled") or (name, value) == ("type", "checkbox")
 
 
+def is_editor(article, user):
+    """Return whether the user may change pages, as `recognize_readers` has found."""
+    return user.is_editor
+
+
 settings.configure(
     SECRET_KEY=os.environ["SECRET_KEY"],
     ALLOWED_HOSTS=["*"],  # The gateway has already matched the host name to this service.
@@ -85,6 +90,7 @@ settings.configure(
         "django.middleware.csrf.CsrfViewMiddleware",
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.auth.middleware.RemoteUserMiddleware",
+        f"{__name__}.recognize_readers",
         "page_views.RequirePostMiddleware",
         f"{__name__}.serialize_writes",
         "django.contrib.messages.middleware.MessageMiddleware",
@@ -124,8 +130,9 @@ settings.configure(
     WIKI_ACCOUNT_HANDLING=False,
     # A member's name can pass to another person, so no page is private to a name.
     WIKI_CAN_CHANGE_PERMISSIONS=lambda article, user: False,
-    WIKI_CAN_DELETE=lambda article, user: user.is_authenticated,
-    WIKI_CAN_MODERATE=lambda article, user: user.is_authenticated,
+    WIKI_CAN_WRITE=is_editor,
+    WIKI_CAN_DELETE=is_editor,
+    WIKI_CAN_MODERATE=is_editor,
     WIKI_LOG_IPS_ANONYMOUS=False,  # This also turns off the spam protection, which refuses quick saves.
 )
 django.setup()
@@ -194,6 +201,16 @@ def require_user(get_response):
         if request.is_secure() or request.get_host().partition(":")[0].endswith("localhost"):
             response["Cross-Origin-Opener-Policy"] = "same-origin"
         return response
+
+    return middleware
+
+
+def recognize_readers(get_response):
+    """Hide the controls that change something from a visitor whose changes colla would refuse."""
+
+    def middleware(request):
+        request.user.is_editor = "X-Colla-Read-Only" not in request.headers
+        return get_response(request)
 
     return middleware
 
