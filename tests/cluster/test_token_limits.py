@@ -111,6 +111,11 @@ async def test_a_phone_loses_and_gains_rights_with_no_new_code(nodes: list[RealN
     for words, reason in ((["--read", "board"], "You may not use board"), (["--no-all"], "open no service")):
         assert reason in (await ben.run_colla("token", "set", "visitor", *words, code=FAILURE)).text
     await anna.run_colla("token", "set", "grandma", "--read", "notes", "--write", "notes", code=FAILURE)
+    site = tmp_path / "site"
+    await deploy(anna, site, "blog", 1, domains=("blog.example",))
+    await anna.run_colla("token", "create", "reader", "blog")
+    widened = await anna.run_colla("token", "set", "reader", "--all")
+    assert "so blog may now have the token's new access" in " ".join(widened.text.split())
     kinds = [line.kind for line in await anna.ask(Client.get_audit_log) if "grandma" in line.text]
     assert kinds == ["token_created", "token_changed"]
 
@@ -121,7 +126,8 @@ async def test_adoption_preselects_nothing_and_keeps_the_phone_working(nodes: li
         await ben.run_colla("token", "create", "stranger", "--no-lan-gateway")
         ben.cut_power()
         await wait_for_status(phone, "notes", 200)
-        await anna.run_colla("token", "create", "own")
+        refused = await anna.run_colla("node", "rm", ben.name, code=FAILURE)
+        assert f"colla member rm {GIVER}" in " ".join(refused.text.split())
         await anna.run_colla("member", "rm", GIVER, "--yes")
         await wait_for_status(phone, "notes", 401)
         assert f"colla token adopt {GIVER}" in " ".join(
@@ -151,7 +157,11 @@ async def test_the_dashboard_sets_limits_audiences_and_adopts(nodes: list[RealNo
         await tab.get_by_label(GIVER, exact=True).check()
         await browser.check_accessibility("audience")
         await browser.button("Set audience").click()
-        await tab.locator("dd", has_text=GIVER).first.wait_for()
+
+        async def is_admitted() -> bool:
+            return (await anna.ask(lambda client: client.get_service("board"))).audience == (GIVER,)
+
+        await eventually(is_admitted, "the audience has the chosen member")
 
         await tab.evaluate("location.hash = '#/members'")
         await browser.fill({"Device name": "grandma"})

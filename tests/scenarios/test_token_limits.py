@@ -14,6 +14,7 @@ from colla.core.members.access_tokens import (
     KIND_ADOPTED,
     KIND_CHANGED,
     KIND_ISSUED,
+    KIND_RENEWED,
     AccessToken,
     ChangeAccessToken,
     CreateAccessToken,
@@ -21,6 +22,7 @@ from colla.core.members.access_tokens import (
     RevokeAccessToken,
     TokenAdoptionBody,
     TokenChangeBody,
+    TokenRenewalBody,
     derive_token_key,
     make_gateway_proof,
 )
@@ -198,6 +200,18 @@ def test_a_stolen_node_cannot_widen_a_token_for_good(group: SimGroup, is_late: b
     succeed(group, ada, RenewAccessToken(phone))
     succeed(group, ada, ChangeAccessToken(phone, READING))
     assert check(bob, wiki) == "read"
+
+
+def test_a_stolen_node_cannot_open_a_narrowed_token_on_an_older_node(group: SimGroup) -> None:
+    ada, bob, _ = group.hosts
+    laptop = group.join_own_host(ada)
+    downgrade(group, bob)
+    phone = issue(group, ada, "phone")
+    succeed(group, laptop, ChangeAccessToken(phone, READING))
+    laptop.power_off()
+    succeed(group, ada, RemoveNode(laptop.node, "stolen"))
+    write_late(group, laptop, KIND_RENEWED, phone, TokenRenewalBody(find(ada).record.digest, 10**10))
+    assert (find(ada).state, find(bob).state) == ("suspended", "too_new")
 
 
 def test_a_replayed_change_has_no_effect(group: SimGroup) -> None:

@@ -832,11 +832,15 @@ class AccessTokens:
             self._restore_mark(key.subject, now)
 
     def _restore_mark(self, token_id: bytes, now: Instant) -> None:
-        """Mark the member's narrowed token again, if a concurrent renewal has replaced its mark."""
-        token = self.find_valid(token_id, now)
-        if token is None or token.member != self._membership.owner_of(self._context.me):
+        """Mark the member's narrowed token again, if another renewal has replaced its mark."""
+        me = self._membership.owner_of(self._context.me)
+        token = next((token for token in self._find_by_id(token_id, now) if token.member == me), None)
+        if token is None or token.state not in ("valid", "suspended"):
             return
-        renewal = token.tenures[-1].renewal_body
+        tenure = token.tenures[-1]
+        if tenure.renewal is not None and tenure.renewal.log.node in tenure.removed:
+            return  # Older nodes suspend the token too, and replacing that renewal would end the suspension.
+        renewal = tenure.renewal_body
         if token.is_narrowed_by(token.scope) and not (renewal and renewal.is_narrowed):
             try:
                 self._writes.submit(TOPIC_ACCESS_TOKENS, [_mark_for_old_nodes(token, token.scope)], now)

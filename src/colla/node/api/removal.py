@@ -227,17 +227,23 @@ def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 
 def _warn_about_phones(core: Core, scope: RemovalScope) -> Iterator[Finding]:
     """Yield a warning if the removal suspends access tokens of members who stay."""
-    names = [
-        token.grant.name
+    tokens = [
+        token
         for token in core.members.access_tokens.list_all(now())
         if token.state == "valid"
         and any(node in scope.nodes for node in token.nodes)
         and token.member not in scope.members
     ]
-    if names:
-        text = f"The removal signs out these phones and devices: {', '.join(names)}."
-        hint = "If nothing was stolen, whoever added them can then renew their tokens, with no new code."
-        yield Finding("warning", kinds.PHONES_SIGNED_OUT.code, text, hint)
+    if not tokens:
+        return
+    names = ", ".join(token.grant.name for token in tokens)
+    hint = "If nothing was stolen, whoever added them can then renew their tokens, with no new code."
+    me = core.membership.owner_of(core.identity.node)
+    for member in dict.fromkeys(token.member for token in tokens if token.member != me):
+        name = core.member_name(member)
+        hint += f" If {name} is gone for good, run `colla member rm {name}` instead, and then adopt them."
+    text = f"The removal signs out these phones and devices: {names}."
+    yield Finding("warning", kinds.PHONES_SIGNED_OUT.code, text, hint)
 
 
 def _list_affected_members(core: Core, scope: RemovalScope) -> list[MemberId]:

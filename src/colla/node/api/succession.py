@@ -112,7 +112,7 @@ def list_lost_devices(core: Core) -> list[Finding]:
 def _list_adoption_warnings(core: Core, tokens: Sequence[AccessToken]) -> list[Finding]:
     names: dict[MemberId, list[str]] = {}
     for token in core.members.token_adoption.list_adoptable(now()):
-        if not _is_replaced(core, token, tokens):
+        if not _is_replaced(core, token, [other for other in tokens if other.member != token.member]):
             names.setdefault(token.member, []).append(token.grant.name)
     warnings = []
     for member, devices in names.items():
@@ -145,12 +145,7 @@ def _is_replaced(core: Core, token: AccessToken, tokens: Sequence[AccessToken]) 
         is_namesake = other.grant.name.casefold() == token.grant.name.casefold()
         # The device's owner may have joined since, and made a personal token for it.
         is_for_it = not other.grant.personal or other.record.stamp.wall_ms > left_s * 1000
-        if (
-            is_namesake
-            and is_for_it
-            and other.member != token.member
-            and other.record.stamp > token.record.stamp
-        ):
+        if is_namesake and is_for_it and other.record.stamp > token.record.stamp:
             return True
     return False
 

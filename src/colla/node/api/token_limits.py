@@ -16,7 +16,7 @@ from colla.model.own_login import admits_own_clients
 from colla.model.service import Service
 from colla.model.token_scope import FULL_SCOPE, TokenAccess, TokenScope, choose_least, is_restricted
 from colla.node.api.routes import ApiContext
-from colla.node.ingress.token_lookup import can_use
+from colla.node.ingress.token_lookup import can_use, list_service_hosts
 from colla.node.monitoring.connectivity import format_names
 from colla.project.starter_apps import read_recipes
 
@@ -141,6 +141,24 @@ def warn_about_limits(core: Core, tokens: Sequence[AccessToken]) -> tuple[Findin
         hint = "That changes once you own the app or are in its audience."
         findings.append(Finding("warning", kinds.TOKEN_LACKS_APP.code, text, hint))
     return (*findings, *_warn_about_old_nodes(core, tokens))
+
+
+def warn_about_readers(core: Core, before: AccessToken, scope: TokenScope) -> list[Finding]:
+    """Return a warning if a token gains access although one of its services may have seen its password."""
+    names = [
+        core.display_name(service)
+        for service in core.catalog.services()
+        if before.allows(service.id)
+        and any(core.domains.find(host) is None for host in list_service_hosts(core, service))
+    ]
+    if not names or before.scope.covers(scope):
+        return []
+    text = (
+        "A service at an address outside the group's domains can read the password that a browser enters "
+        f"there, so {format_names(names, 'of the apps')} may now have the token's new access too."
+    )
+    hint = "If the token was used at such an address, undo this change and create a second token."
+    return [Finding("warning", kinds.SHARED_ORIGIN.code, text, hint)]
 
 
 def _is_known_to_only_read(service: Service) -> bool:

@@ -37,7 +37,7 @@ from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
-from colla.node.api.token_limits import build_scope, change_scope, warn_about_limits
+from colla.node.api.token_limits import build_scope, change_scope, warn_about_limits, warn_about_readers
 from colla.node.ingress.lan_gateway import build_lan_links
 from colla.node.ingress.single_sign_on import describe_token_user
 from colla.node.ingress.token_lookup import find_exposure
@@ -156,8 +156,9 @@ async def _renew_token(call: ApiCall[None]) -> AccessTokenInfo:
 async def _change_token(call: ApiCall[TokenChangeRequest]) -> TokenChangeResponse:
     """Change which services one of the caller's access tokens opens, and where it may write."""
     found = _find_token(call.core, call.path["id"])
-    durable_nodes = await call.submit(ChangeAccessToken(found.id, change_scope(call, found, call.body)))
-    return _describe_change(call.core, [found], durable_nodes)
+    scope = change_scope(call, found, call.body)
+    response = _describe_change(call.core, [found], await call.submit(ChangeAccessToken(found.id, scope)))
+    return replace(response, findings=(*response.findings, *warn_about_readers(call.core, found, scope)))
 
 
 @routes.post(

@@ -11,7 +11,7 @@ const labels = {
   others: 'All but restricted apps, also later ones',
   restricted: name => `${name} (restricted)`,
   levels: [['none', 'No access'], ['read', 'Read only'], ['write', 'Read and write']],
-  likeOthers: 'As above',
+  likeOthers: 'Like all apps',
   everything: ({ dashboard }) => dashboard ? 'All apps' : 'All but restricted apps',
   readOnly: ' (read-only)',
   writable: ' (read and write)',
