@@ -70,11 +70,15 @@ NUXT_PAGE = {
 );""",
 }
 NEXT_PAGE = {
-    "app/form/page.js": f"""import {{ redirect }} from "next/navigation";
-export default async function Page({{ searchParams }}) {{
-  async function send(data) {{ "use server"; redirect(`/form?who=${{data.get("who")}}`); }}
-  return <><form action={{send}}>{FIELDS}</form><p>Hello {{(await searchParams).who}}</p></>;
-}}"""
+    "app/form/send.js": """"use server";
+export async function send(previous, data) { return data.get("who"); }""",
+    "app/form/page.js": f""""use client";
+import {{ useActionState }} from "react";
+import {{ send }} from "./send";
+export default function Page() {{
+  const [who, action] = useActionState(send, "");
+  return <><form action={{action}}>{FIELDS}</form><p>Hello {{who}}</p></>;
+}}""",
 }
 ROUTER_PAGE = {
     "app/routes/home.tsx": f"""import {{ Form }} from "react-router";

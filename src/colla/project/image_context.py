@@ -14,8 +14,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.files.source_files import read_head
-from colla.files.text_files import TEXT_BYTES_MAX, read_text_file
+from colla.files.text_files import read_text_file
 
 PLACEHOLDER_NAMES: Final = (".gitignore", ".gitkeep", ".keep")
 """The files that only keep an empty directory in a repository."""
@@ -36,7 +35,7 @@ def would_copy(context: Path, dockerfile: Path | str, directory: Path) -> bool:
     Args:
         dockerfile: The Dockerfile's path, or its text if it is inline.
     Raises:
-        TextFileError: The Dockerfile cannot be read.
+        TextFileError: The Dockerfile or `.dockerignore` cannot be read, or is too large.
     """
     text = dockerfile if isinstance(dockerfile, str) else read_text_file(dockerfile, "replace")
     top = directory.relative_to(context).parts
@@ -71,10 +70,12 @@ def _read_rules(context: Path, dockerfile: Path | str) -> list[_IgnoreRule]:
     suffixes = (".containerignore", ".dockerignore") if shutil.which("podman") else (".dockerignore",)
     own = [] if isinstance(dockerfile, str) else [Path(f"{dockerfile}{suffix}") for suffix in suffixes]
     path = next((path for path in (*own, *(context / name for name in suffixes)) if path.is_file()), None)
-    # The engines know no other encoding, and no other line ending. Such a file excludes nothing.
-    text = read_head(path.resolve(), TEXT_BYTES_MAX + 1).decode("utf-8-sig", "replace") if path else ""
+    if path is None:
+        return []
+    read_text_file(path, "replace")  # This refuses a file that is too large.
     rules = []
-    for line in text.split("\n") if len(text.encode()) <= TEXT_BYTES_MAX else ():
+    # The engines know no other encoding, and no other line ending. Such a file excludes nothing.
+    for line in path.read_bytes().decode("utf-8-sig", "replace").split("\n"):
         pattern = _split_pattern(line.strip().removeprefix("!").strip())
         if pattern and not line.startswith("#"):
             rules.append(_IgnoreRule(pattern, line.strip().startswith("!")))

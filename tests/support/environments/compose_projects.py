@@ -61,11 +61,11 @@ ENV_FILES = ("db/.env", "db.env", "db-env", "DB.env", ".env")
 
 
 class ProjectGenerator:
-    """Makes the files of one project. Most are valid, and each oddity is rare enough to be seen alone."""
+    """Makes the files of one project. Most are valid, and each slip is rare enough to be seen alone."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
-        self._oddity = self._random.choice((0.0, 0.01, 0.04))
+        self._odd_share = self._random.choice((0.0, 0.01, 0.04))
         self.files: dict[str, str] = {}
         self._add_project()
 
@@ -73,7 +73,7 @@ class ProjectGenerator:
         return self._random.random() < probability
 
     def _pick(self, usual: tuple[str, ...], odd: tuple[str, ...] = ()) -> str:
-        return self._random.choice(odd if odd and self._chance(self._oddity) else usual)
+        return self._random.choice(odd if odd and self._chance(self._odd_share) else usual)
 
     def _make_text(self) -> str:
         words = [
@@ -111,7 +111,7 @@ class ProjectGenerator:
             for name in files:
                 self._add_env_file(directory + name)
             entries = [
-                {"path": name, "format": "raw"} if self._chance(self._oddity) else name for name in files
+                {"path": name, "format": "raw"} if self._chance(self._odd_share) else name for name in files
             ]
             keys["env_file"] = json.dumps(entries)
         if others and self._chance(0.3):
@@ -121,7 +121,7 @@ class ProjectGenerator:
         if self._chance(0.2):
             keys["<<"] = self._pick(("*base", "[*more, *base]"))
         lines = [f"{key}: {value}" for key, value in keys.items()]
-        if self._chance(3 * self._oddity):
+        if self._chance(3 * self._odd_share):
             odd = self._pick(ODD_KEYS)
             if directory == "base/":  # Compose overlooks a malformed key that the extending service replaces.
                 odd = "hostname: ~"
