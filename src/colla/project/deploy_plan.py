@@ -904,11 +904,8 @@ def _complete_plan(
     specification = plan.specification
     program = specification.environment == PROCESS
     packages = None
-    if program and (root := find_document_root(path, specification.command)):
-        specification = replace(specification, env=SERVER_VARIABLES | specification.env)
-        recipe = replace(recipe, extra_files=recipe.extra_files | render_ini(root), memory_bytes=256 * MIB)
     if program:
-        specification = replace(specification, env=list_server_variables(path) | specification.env)
+        specification, recipe = _configure_server(path, specification, recipe)
     if program and not content.has_vendored_packages:
         packages = find_package_requirements(
             path, content.top_level, settings.python, recipe.framework, recipe.server
@@ -963,6 +960,18 @@ def _complete_plan(
         uses_procfile=uses_procfile,
         proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
     )
+
+
+def _configure_server(
+    path: Path, specification: Specification, recipe: RunRecipe
+) -> tuple[Specification, RunRecipe]:
+    """Add the variables and files that the server of a program needs, however its command was chosen."""
+    replace = msgspec.structs.replace
+    env = list_server_variables(path)
+    if root := find_document_root(path, specification.command):
+        env |= SERVER_VARIABLES
+        recipe = replace(recipe, extra_files=recipe.extra_files | render_ini(root), memory_bytes=256 * MIB)
+    return replace(specification, env=env | specification.env), recipe
 
 
 def _warn_about_unused_files(path: Path, content: DirectoryContent, settings: CollaTomlSettings) -> list[str]:
