@@ -22,9 +22,9 @@ const labels = {
   save: 'Save',
   changed: 'Saved. The device needs no new code.',
   adoptTitle: giver => `Phones from ${giver}`,
-  adoptHint: giver => `These stopped working when ${giver} stopped being a member. Those that you adopt go on `
-    + `under your name, with no new code and no more access than they had. ${giver} chose these names, and `
-    + 'may know the passwords.',
+  adoptHint: giver => `These stopped working when ${giver} stopped being a member. Those that you adopt `
+    + `go on under your name, with no new code and no more access than they had. ${giver} chose these `
+    + 'names, and may know the passwords.',
   adopt: 'Adopt the selected ones',
   selectOne: 'Select at least one device.',
   adopted: tokens => `You have adopted ${count(tokens.length, 'device')}.`,
@@ -47,12 +47,13 @@ export function AccessFields({ status, token }) {
   const drawApp = ({ id, name, audience }) => {
     const isApart = !audience.includes('members') && !token?.dashboard
     const [none, ...grants] = labels.levels
-    return html`<${Field} key=${id} label=${isApart ? labels.restricted(name) : name} name=${APP_PREFIX + name}
-      options=${isApart ? [['', none[1]], ...grants] : [['', labels.likeOthers], ...labels.levels]}
-      initial=${getSetting(token, name)} />`
+    return html`<${Field} key=${id} label=${isApart ? labels.restricted(name) : name}
+      name=${APP_PREFIX + name} initial=${getSetting(token, name)}
+      options=${isApart ? [['', none[1]], ...grants] : [['', labels.likeOthers], ...labels.levels]} />`
   }
   return html`<fieldset class="choices access"><legend>${labels.legend}</legend>
-    <${Field} label=${labels.others} name="others" options=${labels.levels} initial=${token?.others ?? 'none'} />
+    <${Field} label=${labels.others} name="others" options=${labels.levels}
+      initial=${token?.others ?? 'none'} />
     ${status.services.filter(service => service.can_use || getSetting(token, service.name)).map(drawApp)}
   </fieldset>`
 }
