@@ -35,6 +35,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import math
 import os
 import shutil
 import signal
@@ -144,6 +145,8 @@ SAMPLE_PAUSE_S = 5.0
 CROWD_PAUSE_S = 30.0
 REQUEST_TIMEOUT_S = 20.0
 EVENT_TIMEOUT_S = 600.0
+CALM_AFTER_S = 120.0
+"""Once a bad sector has waited this long for current copies, no other event begins until it has them."""
 UPLINK_BITS_PER_S = 50_000_000
 SLOW_BITS_PER_S = (500_000, 2_000_000)
 IDLE_CONNECTIONS = """
@@ -201,6 +204,7 @@ class SoakCluster(HomeInternet):
         self._source = MailSource()
         self._recorded_mails = 0
         self._busy: set[tuple[str, str]] = set()
+        self._calm_from_s = math.inf
         self._damaging = asyncio.Lock()
         self._site_homes: dict[str, Home] = {}
 
@@ -360,11 +364,13 @@ class SoakCluster(HomeInternet):
         site = event.site
         if kind == "bad sector":
             async with self._damaging:
+                self._calm_from_s = self.now_s() + CALM_AFTER_S
                 await self._wait_for_current_copies(site)
+                self._calm_from_s = math.inf
                 await self._record_event(kind, site, self._damage_sector(site, Random(event.seed)))
             return
         claim = ("processes" if kind in (*RESTARTS, "sleep") else kind, "" if kind == "drain" else site)
-        if claim not in self._busy:
+        if claim not in self._busy and self.now_s() < self._calm_from_s:
             self._busy.add(claim)
             await self._record_event(kind, site, self._carry_out(event, Random(event.seed)))
             self._busy.remove(claim)
