@@ -115,6 +115,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         await desk.goto("http://localhost:8642/#/members")
         await desk.fill("#new-token [name=device]", "Ben's")
         await desk.select_option("#new-token [name=service]", "board")
+        await desk.check("#new-token [name=unencrypted]")
         await desk.click("#new-token button")
         name = urlsplit(await desk.locator("#new-token code").first.inner_text()).hostname
         await desk.get_by_text("Only hall answers phones on this LAN").wait_for()
@@ -165,7 +166,9 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     await deploy_example(anna, directory, 1)
     await eventually(lambda: get_replica_locations(anna, "calendar"), "the calendar runs")
     given = json.loads(
-        (await anna.run_colla("token", "create", "diary", "calendar", "--json", prefix=())).stdout
+        (
+            await anna.run_colla("token", "create", "diary", "calendar", "--unencrypted", "--json", prefix=())
+        ).stdout
     )
 
     async def known_as(status: str) -> bool:
@@ -176,7 +179,7 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     await eventually(lambda: known_as("valid"), "Ben's node knows the token")
     await ben.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, gateway="0.0.0.0:8080")))
     # A second token keeps the calendar's port open after the first is revoked.
-    await ben.ask(lambda client: client.create_token(TokenCreateRequest("another")))
+    await ben.ask(lambda client: client.create_token(TokenCreateRequest("another", unencrypted=True)))
     url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
     assert await python(*diary) == "Lunch"

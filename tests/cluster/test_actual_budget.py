@@ -97,7 +97,7 @@ async def test_actual_syncs_with_its_own_clients(tmp_path: Path) -> None:
             await eventually(accepts_login, f"{url} answers")
             accounts.append(f"Savings {len(accounts)}")
             command = build_sync_command(tmp_path, url, accounts[-1])
-            sync = await home.run_client(url, "env", f"NODE_EXTRA_CA_CERTS={home.internet.roots}", *command)
+            sync = await home.run_client(url, *command)
             assert read_accounts(sync) == accounts
 
         install = ("app", "install", APP, "--own-login", "--public", "--timeout=900")
@@ -109,7 +109,8 @@ async def test_actual_syncs_with_its_own_clients(tmp_path: Path) -> None:
             async with browser.post(f"{own_url}/account/bootstrap", json={"password": PASSWORD}) as answer:
                 assert answer.status == 200, await answer.text()
         ready = await home.colla(owner, "service", "set", APP, "--own-login", "ready", with_stderr=True)
-        (lan_url,) = set(re.findall(r"http://colla-\w+\.local:\d+", ready))
+        (lan_url,) = set(re.findall(r"https://colla-\w+\.local:\d+", ready))
+        await home.install_root()
         await add_account(lan_url)
         domain_url = (await home.bind_domain(APP)).rstrip("/")
         await add_account(domain_url)

@@ -489,6 +489,9 @@ WITHOUT_CASE = {
         "dismiss", "dismiss --undo", "backup enable --all --to", "secret set --generate",
     ),
     "`test_own_login_setup.py` runs this command.": ("service set --own-login",),
+    "The problem needs a LAN. `test_phones.py` and `test_base_url.py` run these commands.": (
+        "token create --unencrypted", "token root", "token root --replace", "service set --http-address",
+    ),
     "The problem needs a domain. `test_real_clients.py` follows this advice.": ("deploy --public",),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (

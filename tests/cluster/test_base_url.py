@@ -89,8 +89,10 @@ async def test_pod_follows_its_name(attic: RealNode, vault: str) -> None:
     await attic.run_colla("domain", "unbind", "vault.club.example")
     await expect(local, 6)
     await attic.run_colla("service", "set", "vault", "--own-login", "ready")
+    await expect((await attic.ask(lambda client: client.get_own_login("vault"))).lan_url, 7)
+    await attic.run_colla("service", "set", "vault", "--http-address", "open")
     service = await attic.ask(lambda client: client.get_service("vault"))
-    await expect(derive_app_lan_url(bytes.fromhex(service.id)), 7)
+    await expect(derive_app_lan_url(bytes.fromhex(service.id)), 8)
 
 
 PROGRAM = """

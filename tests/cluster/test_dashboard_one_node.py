@@ -412,13 +412,39 @@ async def test_an_own_node_joins_and_an_own_device_gets_a_token(tmp_path: Path) 
             await club.fill({"Device name": "my phone"})
             await tab.locator("#new-token select[name=service]").select_option("books")
             await tab.get_by_label("This is my own device").check()
+            await tab.get_by_label("Unencrypted").check()
             await club.button("Add phone").click()
-            await club.wait_for_text("Scan this with a phone on the same network.")
+            await club.wait_for_text("Scan this on the same network.")
             (token,) = await attic.ask(Client.list_tokens)
             assert (token.name, token.services, token.user) == ("my phone", ("books",), "anna")
             await tab.goto(await tab.locator("#new-token code").first.inner_text())
             await tab.locator("body", has_text="books").wait_for()
             assert tab.url.startswith("http://192.168.77.1:") and "photos" not in await tab.content()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_a_phone_pairs_with_two_codes_and_an_administrator_replaces_the_root(tmp_path: Path) -> None:
+    with private_lan():
+        async with one_node(tmp_path, "static") as club:
+            attic = club.nodes["attic"]
+            await club.visit("members")
+            await club.fill({"Device name": "my phone"})
+            await club.button("Add phone").click()
+            codes = club.tab.locator("#new-token [role=status] .credential")
+            await codes.get_by_text("2. Scan this to sign in").wait_for()
+            root = await attic.ask(Client.get_root_certificate)
+            first, second = await codes.all_inner_texts()
+            assert root.link in first and root.fingerprint in first and "https://colla-" in second
+            assert await codes.locator(".qr-code").count() == 2
+            await club.check_accessibility("pairing")
+
+            await club.tab.get_by_text("The certificate for HTTPS at home").click()
+            await club.confirm("Replace the certificate")
+            await club.wait_for_text("remove the old certificate")
+            new = await attic.ask(Client.get_root_certificate)
+            assert new.fingerprint != root.fingerprint
+            await club.wait_for_text(new.fingerprint)
+            assert await club.tab.get_by_text(root.fingerprint).count() == 0
 
 
 async def is_open(port: int) -> bool:

@@ -13,32 +13,45 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from urllib.parse import urljoin, urlsplit
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from playwright.async_api import Error as BrowserError
 from playwright.async_api import Page
+from selenium.common import WebDriverException
 from selenium.webdriver import Keys
 from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
 from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
 from support.dashboard.file_share_page import make_rotated_jpeg, shows_upright_photo
 from support.dashboard.selenium_browser import DRIVERS, SeleniumBrowser, needs_selenium, open_selenium
+from support.network.forged_certificates import write_server_chain
 from support.network.mdns_phone import MdnsPhone, needs_avahi, start_phone
 from support.network.namespaces import LAN, Network
 from support.network.namespaces import fetch as fetch_from_node
+from support.network.packet_capture import capture_packets
 from support.sandboxes import needs_bubblewrap
 from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest
+from colla.core.domains.lan_root import KIND_LAN_KEY, ROOT_KEY, LanRootBody, make_key_info
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.encryption import DecryptionKey
+from colla.model.ids import GroupId
 from colla.model.lan import derive_home_port
-from colla.node.storage.settings import SettingsStore
+from colla.model.lan_certificates import create_authority
+from colla.model.record import RecordKey, parse_record
+from colla.node.storage.record_store import DATABASE, RecordStore
+from colla.node.storage.settings import SettingsStore, read_node_key
 from colla.project.starter_apps import read_recipes
 
 pytestmark = [
@@ -108,6 +121,7 @@ FETCH_UNCACHED = """ms => location.protocol === 'chrome-error:' ? ''
 """Returns the page's text from its server. On Chromium's error page, a request would log a script error."""
 PATIENCE_MS = 15_000
 """After how long the phone's user gives up on a page, and tries again."""
+CURL_UNTRUSTED = 60
 SINGLE_GATEWAY = "answers phones on this LAN"
 
 
@@ -126,6 +140,21 @@ class PhoneHome:
 
     async def invite(self) -> str:
         return (await self.nodes[0].ask(lambda client: client.create_invite(InviteRequest()))).join_token
+
+    async def pair(self, node: RealNode, name: str) -> dict:
+        """Create a token, install the root that it needs on the phone, and return the command's result."""
+        token = json.loads((await node.run_colla("token", "create", name, "--json")).stdout)
+        await self.phone.install_root(token["root"]["link"], token["root"]["fingerprint"])
+        return token
+
+    async def open_gateway(self, node: RealNode, address: str) -> None:
+        """Make a node a gateway, and wait until it has the key of the group's root."""
+        await node.run_colla("node", "contribute", "--gateway", address)
+
+        async def has_key() -> bool:
+            return node.name in (await node.ask(Client.get_root_certificate)).key_holders
+
+        await eventually(has_key, f"{node.name} has the key")
 
     async def resolve(self, url: str) -> str:
         """Return the address to which the phone resolves the URL's host, or ""."""
@@ -215,7 +244,8 @@ async def test_a_browser_and_a_calendar_app_outlive_their_gateway_and_its_addres
     assert f"Only {first.name} {SINGLE_GATEWAY}" in created.text
     shown = dict(line.split("\t") for line in created.stdout.splitlines())
     home_page = shown["scan or open"].partition(".colla/")[0]
-    assert urlsplit(home_page).hostname.endswith(".local")
+    assert re.match(r"https://[\w-]+\.local:", home_page)
+    await home.phone.install_root(shown["install the root"], shown["SHA-256"])
 
     async def sync_calendar(title: str) -> list[str]:
         done = await home.phone.run(
@@ -240,12 +270,15 @@ async def test_a_browser_and_a_calendar_app_outlive_their_gateway_and_its_addres
 
     async with open_browser(program=home.phone.chromium) as browser:
         await browser.set_screen("light", 390)
+        await browser.tab.goto(shown["install the root"])
+        await browser.check_accessibility("phone-pairing")
+        await browser.set_screen("light", 390)
         await browser.tab.goto(shown["scan or open"], wait_until="commit")
         await check_home_page(browser)
         await wait_for_phone(browser, "Bins")
 
         # The configured port differs, and the phone has never met this gateway.
-        await second.run_colla("node", "contribute", "--gateway", "lan:8700")
+        await home.open_gateway(second, "lan:8700")
         home.network.unplug(first.name)
         first.cut_power()
         await wait_for_phone(browser, "Bins", "Picnic")
@@ -282,8 +315,9 @@ async def test_a_node_that_joins_is_a_second_gateway_and_yields_while_a_port_is_
     assert "Let phones on this network" in await join_on_terminal(hall, await home.invite())
 
     async def create_token(name: str) -> dict:
-        return json.loads((await attic.run_colla("token", "create", name, "--json")).stdout)
+        return json.loads((await attic.run_colla("token", "create", name, "--unencrypted", "--json")).stdout)
 
+    assert (await home.pair(attic, "phone"))["links"][0]["findings"] == []
     token = await create_token("first")
     by_name, by_address = token["links"]
     assert by_name["findings"] == []
@@ -343,7 +377,7 @@ async def visit_stranger(home: PhoneHome, *urls: str) -> AsyncIterator[None]:
 
 async def test_what_a_stranger_left_in_the_browser_does_not_reach_the_next_token(home: PhoneHome) -> None:
     attic = home.nodes[0]
-    old = json.loads((await attic.run_colla("token", "create", "phone", "--json")).stdout)
+    old = json.loads((await attic.run_colla("token", "create", "phone", "--unencrypted", "--json")).stdout)
     old_home = old["link"].partition(TOKEN_PATH)[0]
     old_board = old["addresses"]["board"]
     stolen: list[str] = []
@@ -367,7 +401,9 @@ async def test_what_a_stranger_left_in_the_browser_does_not_reach_the_next_token
         assert "Dinner" in stolen.pop()
 
         await attic.run_colla("token", "revoke", "phone")
-        new = json.loads((await attic.run_colla("token", "create", "phone", "--json")).stdout)
+        new = json.loads(
+            (await attic.run_colla("token", "create", "phone", "--unencrypted", "--json")).stdout
+        )
         new_board = new["addresses"]["board"]
         new_name = urlsplit(new_board).hostname
         signed_in = await open_tab(new["link"])
@@ -411,10 +447,10 @@ async def test_a_client_with_its_own_login_finds_only_gateways_that_serve_its_ap
     (project := home.base / "music").mkdir()
     (project / "app.py").write_text(MIRROR)
     deployed = await attic.run_colla("deploy", project, "--command", "python3 app.py", "--own-login")
-    (url,) = re.findall(r"(http://\S+) \(at home; not open yet\)", deployed.text)
+    (url,) = re.findall(r"(https://\S+) \(at home; not open yet\)", deployed.text)
     assert "has no volume" in deployed.text
     ready = await attic.run_colla("service", "set", "music", "--own-login", "ready")
-    assert "not open yet" in ready.text and "--gateway lan:8642" in ready.text and "unencrypted" in ready.text
+    assert "not open yet" in ready.text and "--gateway lan:8642" in ready.text and "http://" not in ready.text
 
     async def wait_for_report(text: str) -> None:
         async def is_reported() -> bool:
@@ -436,6 +472,9 @@ async def test_a_client_with_its_own_login_finds_only_gateways_that_serve_its_ap
         await occupant.stdout.readline()
         await hall.run_colla("node", "contribute", "--gateway", "lan:8642")
         await wait_for_report(f"{url} (in the home network of hall)")
+        # Without the home page's port, hall cannot offer the root, so attic does.
+        root = await attic.ask(Client.get_root_certificate)
+        await home.phone.install_root(root.link, root.fingerprint)
         seen = await eventually(fetch, "the client reaches the app")
     finally:
         await occupant.communicate(b"\n")
@@ -510,11 +549,12 @@ async def test_a_first_visit_works_in_other_browsers(home: PhoneHome, tmp_path: 
     }
     # The commands download packages, so they run outside the test's network.
     await asyncio.gather(*(attic.run_colla("app", "install", app, "--yes", prefix=()) for app in writes))
-    token = json.loads((await attic.run_colla("token", "create", "grandma", "--json")).stdout)
-    await eventually(lambda: home.resolve(token["link"]), "the phone finds the gateway")
+    token = await home.pair(attic, "grandma")
 
     hosts = home.network.prefixes
-    with open_selenium(engine, hosts["phone"], tmp_path / "on-phone", home.phone.prefix) as browser:
+    with open_selenium(
+        engine, hosts["phone"], tmp_path / "on-phone", home.phone.prefix, home.phone.nss_database
+    ) as browser:
         browser.driver.get(token["link"])
         browser.find("p", "For grandma")
         browser.check_screen("first-visit")
@@ -560,3 +600,204 @@ async def test_other_browsers_report_script_errors(home: PhoneHome, tmp_path: Pa
     ):
         browser.driver.get("http://faulty.localhost:8642/")
     assert [word for word in ("thrown", "rejected", "bare") if word not in str(failure.value)] == []
+
+
+STAND_IN = """
+import http.server, ssl, sys, threading, zeroconf
+ip, name, *ports = sys.argv[1:]
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        print(self.requestline, self.headers.items(), flush=True)
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        self.wfile.write(b"<p>Stand-in")
+    do_PROPFIND = do_OPTIONS = do_POST = do_GET
+    def log_message(self, *_): pass
+for port, _, chain in (word.partition("=") for word in ports):
+    server = http.server.ThreadingHTTPServer(("", int(port)), Handler)
+    if chain:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(chain)
+        server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+    server.handle_error = lambda *_: print("failed", flush=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+kind = "_http._tcp.local."
+responder = zeroconf.Zeroconf([ip])
+for host in (name, "printer.local"):
+    service = zeroconf.ServiceInfo(kind, f"{host[:7]}.{kind}", 80, parsed_addresses=[ip], server=f"{host}.")
+    responder.register_service(service, cooperating_responders=True)
+print(flush=True)
+sys.stdin.read()
+"""
+"""Answers for a name. It serves each `PORT` or `PORT=CHAIN`, and prints the requests that it gets."""
+
+
+class PairedBrowser:
+    """One browser of a phone that has the root, which a test drives between its own awaits."""
+
+    def __init__(self, home: PhoneHome, engine: str) -> None:
+        self.home = home
+        self.engine = engine
+        self._stack = AsyncExitStack()
+        self._thread = ThreadPoolExecutor(1)  # Selenium's block stays in the phone's network.
+
+    async def __aenter__(self) -> PairedBrowser:
+        phone = self.home.phone
+        if self.engine == "chromium":
+            self.tab = (await self._stack.enter_async_context(open_browser(program=phone.chromium))).tab
+            return self
+        self._stack.enter_context(self._thread)
+        host = self.home.network.prefixes["phone"]
+        opened = open_selenium(
+            self.engine, host, self.home.base / "browser", phone.prefix, phone.nss_database
+        )
+        self.selenium = await self._call(opened.__enter__)
+        self._stack.push_async_callback(self._call, opened.__exit__, None, None, None)
+        await self._call(self.selenium.driver.set_page_load_timeout, PATIENCE_MS / 1000)
+        return self
+
+    async def __aexit__(self, *details: Any) -> None:
+        await self._stack.__aexit__(*details)
+
+    async def _call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        return await asyncio.wrap_future(self._thread.submit(function, *arguments))
+
+    async def read(self, url: str = "") -> str:
+        """Return the text of the page at `url` or of the current one, or the browser's error."""
+        try:
+            if self.engine == "chromium":
+                if url:
+                    await self.tab.close()
+                    self.tab = await self.tab.context.new_page()
+                    await self.tab.goto(url, timeout=PATIENCE_MS, wait_until="commit")
+                return await self.tab.inner_text("body", timeout=PATIENCE_MS)
+            if url:
+                await self._call(self.selenium.driver.get, url)
+            return await self._call(self.selenium.driver.execute_script, "return document.body.innerText")
+        except (BrowserError, WebDriverException) as error:
+            return f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+
+    async def wait_for(self, text: str, url: str = "") -> None:
+        """Load `url` until its page or error matches `text`. A query keeps the cache from standing in."""
+
+        async def has_text() -> bool:
+            shown = await self.read(url and f"{url}?{time.time_ns()}")
+            print(shown[:100])
+            return bool(re.search(text, shown))
+
+        await eventually(has_text, f"{self.engine} shows {text}")
+
+
+ENGINES = ["chromium", pytest.param("firefox", marks=needs_selenium)]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_a_paired_browser_moves_to_another_gateway_and_the_link_shows_no_secret(
+    home: PhoneHome, engine: str
+) -> None:
+    attic = home.nodes[0]
+    hall = home.add_node("hall")
+    loft = home.add_node("loft")
+    for node in (hall, loft):
+        node.prepare_to_join(await home.invite(), NO_CONTRIBUTION, node.name, public_relays=False)
+        await start_on_lan(node)
+    token = await home.pair(hall, "grandma")
+    board = token["addresses"]["board"]
+    with capture_packets(home.network.prefixes["phone"], kept_bytes=1 << 16) as packets:
+        async with PairedBrowser(home, engine) as browser:
+            await browser.wait_for("SHA-256 fingerprint", token["root"]["link"])
+            await browser.read(token["link"])
+            await browser.wait_for("For grandma")
+            await browser.wait_for("Dinner", board)
+            await home.open_gateway(loft, "lan:8642")
+            home.network.unplug("hall")
+            hall.cut_power()
+            await browser.wait_for("Dinner", board)
+            await browser.wait_for("Dinner", board.replace("https:", "http:"))
+        fetched = await home.phone.run("curl", "-fsSu", f"me:{token['password']}", board)
+        assert "Dinner" in fetched.stdout, fetched.stderr
+    seen = b"".join(packet.start for packet in packets).lower()
+    assert b"sha-256 fingerprint" in seen
+    secrets = (token["password"], "authorization:", "cookie:", "dinner", "grandma")
+    assert [secret for secret in secrets if secret.encode() in seen] == []
+
+    token = await home.pair(loft, "grandpa")  # The first token ends with its member.
+    removed = await attic.run_colla("member", "rm", "hall", "--yes")
+    assert "hall keeps the key" in removed.text and "colla token root --replace" in removed.text
+    root = json.loads((await attic.run_colla("token", "root", "--replace", "--yes", "--json")).stdout)
+    assert root["key_holders"] == ["attic", "loft"]
+
+    async def fetch_code() -> int:
+        return (await home.phone.run("curl", "-fsu", f"me:{token['password']}", board)).returncode
+
+    async def is_distrusted() -> bool:
+        return await fetch_code() == CURL_UNTRUSTED
+
+    await eventually(is_distrusted, "the gateway uses the new root")
+    await home.phone.install_root(root["link"], root["fingerprint"])
+    assert await fetch_code() == 0
+
+
+async def read_intermediate(node: RealNode, group: bytes) -> tuple[bytes, bytes]:
+    """Return the group's intermediate and its key from the disk of a gateway that is off."""
+    store = RecordStore.open(node.directory / DATABASE, print, lambda: None)
+    bodies = {record.key: record.body for record in map(parse_record, store.load().records.values())}
+    await store.close()
+    root = msgspec.msgpack.decode(bodies[ROOT_KEY], type=LanRootBody)
+    secret = read_node_key(node.directory, SettingsStore(node.directory).current)
+    wrapped = bodies[RecordKey(KIND_LAN_KEY, root.id + secret.public)]
+    return root.intermediate, DecryptionKey(secret.seed).unwrap(wrapped, make_key_info(group, root))
+
+
+@pytest.mark.parametrize("engine", [*ENGINES, pytest.param("webkit", marks=needs_selenium)])
+async def test_a_stand_in_gets_no_password_and_the_root_opens_no_other_name(
+    home: PhoneHome, engine: str
+) -> None:
+    attic = home.nodes[0]
+    group = GroupId(bytes.fromhex((await attic.ask(Client.get_node)).group))
+    token = await home.pair(attic, "grandma")
+    board = token["addresses"]["board"]
+    home_page = token["link"].partition(".colla/")[0]
+    name = urlsplit(board).hostname
+    address = home.network.addresses["attic"]
+    home.phone.add_host("bank.example", address)
+    async with PairedBrowser(home, engine) as browser:
+        await browser.read(token["link"])
+        await browser.wait_for("For grandma")
+        home.network.unplug("attic")
+        attic.cut_power()
+        stolen = await read_intermediate(attic, group)
+        own = create_authority(group)
+        own_chain = write_server_chain(home.base / "own.pem", own.intermediate, own.key, name)
+        # The first host shows that nothing but its name makes a browser reject one of these certificates.
+        hosts = dict(enumerate((name, "bank.example", "printer.local", address), 4430))
+        chains = [
+            f"{port}={write_server_chain(home.base / f'{port}.pem', *stolen, host)}"
+            for port, host in hosts.items()
+        ]
+        prefix = home.network.add("stand-in")
+        home.network.renumber("stand-in", address)
+        (await home.phone.run("ip", "neigh", "flush", "all")).check_returncode()
+        ports = (f"{urlsplit(home_page).port}={own_chain}", str(urlsplit(board).port), "80", *chains)
+        command = (*prefix, sys.executable, "-c", STAND_IN, address, name, *ports)
+        stand_in = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        try:
+            assert await stand_in.stdout.readline()
+            for url in (token["link"], home_page, board, board.replace("https:", "http:"), f"http://{name}/"):
+                print(url, await browser.read(url))
+            for url in (home_page, board):
+                synced = await home.phone.run(
+                    sys.executable, "-c", CALDAV_CLIENT, url, token["password"], "Bins"
+                )
+                assert synced.returncode and "SSL" in synced.stderr, synced.stderr
+            for port, host in list(hosts.items())[1:]:
+                await browser.wait_for("ERR_CERT|[Cc]ertificate|SEC_ERROR", f"https://{host}:{port}/")
+            await browser.wait_for("Stand-in", f"https://{name}:4430/control")
+        finally:
+            output, _ = await stand_in.communicate(b"")
+    lines = output.decode().splitlines()
+    assert "failed" in lines
+    assert [line for line in lines if line != "failed" and f"{name}:4430" not in line] == []

@@ -290,7 +290,9 @@ async def test_wordpress_with_mariadb(tmp_path: Path) -> None:
     async with container_cluster(0, 7004, 7005) as cluster:
         await cluster.colla(cluster.nodes[0], "deploy", str(directory), "--timeout=900")
         writer, other = await wait_for_primary_and_standby(cluster, "blog")
-        given = json.loads(await cluster.colla(other, "token", "create", "phone", "blog", "--json"))
+        given = json.loads(
+            await cluster.colla(other, "token", "create", "phone", "blog", "--unencrypted", "--json")
+        )
         url = await other.url("blog")
         lan_url = given["addresses"]["blog"].rstrip("/")
         phone = aiohttp.ClientSession(

@@ -24,7 +24,7 @@ from support.waiting import eventually
 pytestmark = FAMILY_HOME_MARKS
 
 PASSWORD = "long-secret"
-LAN_URL = re.compile(r"http://colla-\w+\.local:\d+")
+LAN_URL = re.compile(r"https://colla-\w+\.local:\d+")
 CURL_COULD_NOT_CONNECT = 7
 PY_SONIC = Path(sys.prefix) / "py-sonic"
 MUSIC_COMPOSE_FILE = b"""
@@ -85,6 +85,7 @@ async def finish_setup(home: FamilyHome, deploy_output: str) -> str:
         at_node = ("--connect-to", f"::{home.internet.network.addresses[node.name]}:")
         assert (await home.run_client(url, "curl", "-sS", *at_node, url)).returncode == CURL_COULD_NOT_CONNECT
     assert url in await home.colla(home.nodes[0], *advice.split(), with_stderr=True)
+    await home.install_root()
     return url
 
 

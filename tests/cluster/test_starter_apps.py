@@ -694,7 +694,9 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
     gateway = next(node for node in nodes if node is not host)
     await run_on_terminal(gateway, "node", "contribute", "--gateway", "lan:8642")
     token = json.loads(
-        await run_on_terminal(gateway, "token", "create", "my-phone", "--expires", "52w", "--json")
+        await run_on_terminal(
+            gateway, "token", "create", "my-phone", "--expires", "52w", "--unencrypted", "--json"
+        )
     )
     program = tmp_path / "chromium"
     program.write_text(f'#!/bin/sh\nexec {" ".join(phone)} {CHROMIUM} "$@"\n')

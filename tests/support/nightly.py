@@ -103,7 +103,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/scenarios/test_laptops.py",
         "tests/scenarios/test_two_homes.py",
     ),
-    "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
+    "phones": (
+        "tests/cluster/test_phones.py",
+        "tests/cluster/test_own_login_setup.py",
+        "tests/unit/node/test_https_at_home.py",
+    ),
     "clients": (
         "tests/cluster/test_real_clients.py",
         "tests/cluster/test_actual_budget.py",

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
+from colla.api.tokens import RootCertificateInfo
 from colla.model.failures import FailureCode
 from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specification
@@ -463,10 +464,20 @@ class DeployRequest(msgspec.Struct, frozen=True):
         return f"DeployRequest({self.specification.name})"
 
 
-class OwnLoginRequest(msgspec.Struct, frozen=True):
-    """A request to say whether an app has its own login, and whether its set-up is done."""
+HttpAddress = Literal["open", "closed"]
 
-    own_login: OwnLogin
+
+class OwnLoginRequest(msgspec.Struct, frozen=True):
+    """A request to say whether an app has its own login, and whether its set-up is done.
+
+    Attributes:
+        own_login: The new setting, or None to change only `http_address`.
+        http_address: Whether the app also has an address for plain HTTP on the LAN. With None, it keeps one
+            that it has, and gets none otherwise.
+    """
+
+    own_login: OwnLogin | None = None
+    http_address: HttpAddress | None = None
 
 
 class OwnLoginInfo(msgspec.Struct, frozen=True):
@@ -474,10 +485,12 @@ class OwnLoginInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         own_login: The setting, or `setup` if the primary tells the owner that its copy is not set up.
-        lan_url: The app's address in the networks of `lan_gateways`.
+        lan_url: The app's HTTPS address in the networks of `lan_gateways`, or "" if no name is left for it.
         lan_gateways: The nodes that have just confirmed that they listen there, and answer for the name.
         https_urls: Its addresses in the group's domains, if it is public and a gateway serves them.
         clients: Its known clients, as words that follow "in", or "".
+        http_url: Its unencrypted address on the LAN, or "" if that is closed.
+        root: What a device installs in order to use `lan_url`, once the group has a root certificate.
     """
 
     name: str
@@ -487,6 +500,8 @@ class OwnLoginInfo(msgspec.Struct, frozen=True):
     https_urls: tuple[str, ...] = ()
     clients: str = ""
     findings: tuple[Finding, ...] = ()
+    http_url: str = ""
+    root: RootCertificateInfo | None = None
 
 
 class AudienceRequest(msgspec.Struct, frozen=True):

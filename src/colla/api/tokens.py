@@ -25,6 +25,8 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
             audience is restricted. With `dashboard`, there is no exception.
         read_only: Whether it may only read, except where `access` says otherwise.
         access: What it may do at single services, by name: `read`, `write`, or `none` for an exception.
+        unencrypted: Whether it works over plain HTTP on a LAN, for a device that cannot use the group's root
+            certificate or its `.local` name.
     """
 
     name: str
@@ -36,6 +38,7 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
     all_services: bool = False
     read_only: bool = False
     access: dict[str, TokenAccess] = {}
+    unencrypted: bool = False
 
 
 class TokenChangeRequest(msgspec.Struct, frozen=True):
@@ -79,6 +82,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         access: What it may do at single services, by name.
         adopted_from: The member who created the token, if another has adopted it.
         is_adoptable: Whether this node's member may adopt it. Its access is then what it would get.
+        unencrypted: Whether it works over plain HTTP on a LAN.
     """
 
     id: str
@@ -96,6 +100,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     access: dict[str, TokenAccess] = {}
     adopted_from: str = ""
     is_adoptable: bool = False
+    unencrypted: bool = False
 
     def describe_scope(self) -> str:
         """Return what the token opens, as a phrase such as `all services and the read-only dashboard`."""
@@ -115,12 +120,13 @@ class AccessLink(msgspec.Struct, frozen=True):
     """One way in which a device reaches services with a new access token.
 
     Attributes:
-        network: From where it works: `internet`, `lan` or `vpn`. `lan_address` is the fallback for a device
-            that cannot resolve the `.local` name in the `lan` link.
+        network: From where it works: `internet`, `lan` or `vpn`. An unencrypted token also has
+            `lan_address`, for a device that cannot resolve the `.local` name in the `lan` link.
         link: A URL that signs a browser in with the token, or "" if the password must be typed.
         addresses: The URL of each accessible service, by service name.
         findings: Why it does not work yet, or would not survive a failure.
-        password: The token's password for these addresses. The one for a LAN or VPN works nowhere else.
+        password: The token's password for these addresses. The one for plain HTTP works nowhere else.
+        needs_root: Whether the device must first install the group's root certificate.
     """
 
     network: str
@@ -128,19 +134,37 @@ class AccessLink(msgspec.Struct, frozen=True):
     addresses: dict[str, str]
     findings: tuple[Finding, ...] = ()
     password: str = ""
+    needs_root: bool = False
+
+
+class RootCertificateInfo(msgspec.Struct, frozen=True):
+    """The certificate that a device installs once, in order to reach the group over HTTPS on a LAN.
+
+    Attributes:
+        link: The page that offers it over plain HTTP. It holds no secret, but anyone could imitate it.
+        name: The name under which a device lists it.
+        fingerprint: Its SHA-256 hash, which the person must compare with what the device's settings show.
+        key_holders: The current and former nodes that can issue certificates for the group's `.local` names.
+    """
+
+    link: str
+    name: str
+    fingerprint: str
+    key_holders: tuple[str, ...] = ()
 
 
 class TokenCreateResponse(msgspec.Struct, frozen=True):
     """A newly created access token. This is the only response that contains its password.
 
     `password`, `link` and `addresses` are those of the best entry of `links`. If there is none, there is only
-    the password for LAN gateways, or for a token that opens the dashboard the one for HTTPS.
+    the password for HTTPS, or for an unencrypted token the one for plain HTTP.
 
     Attributes:
         link: A URL that logs a browser in with the token.
         addresses: The URL of each accessible service, by service name.
         links: The ways to use the token: at the group's domains, and on this node's LAN and VPNs.
         findings: Where the token's limits may not hold, and which nodes refuse it.
+        root: What a device installs first, if one of the links needs that.
     """
 
     token: AccessTokenInfo
@@ -149,6 +173,7 @@ class TokenCreateResponse(msgspec.Struct, frozen=True):
     addresses: dict[str, str]
     links: tuple[AccessLink, ...] = ()
     findings: tuple[Finding, ...] = ()
+    root: RootCertificateInfo | None = None
 
 
 class TokenChangeResponse(msgspec.Struct, frozen=True):

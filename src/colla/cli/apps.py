@@ -374,8 +374,9 @@ async def _check_needs(
     out.warn(*check.warnings)
     if lacks_domain:
         out.warn(
-            f"{app.name} needs HTTPS. Run `colla domain add DOMAIN`, which offers a name for it. Once you "
-            "accept that name, the app uses it in its links, so do this before you invite anyone."
+            f"{app.name} needs HTTPS. At home, each device installs the group's root certificate. For use "
+            "from anywhere, run `colla domain add DOMAIN`, which offers a name for it. Once you accept that "
+            "name, the app uses it in its links, so do this before you invite anyone."
         )
     able = [node for node in check.nodes if node.can_run]
     if options.internet is None and able and may_ask and out.can_ask:

@@ -109,6 +109,7 @@ COMMANDS = {
     "token adopt": "token_access.adopt_tokens",
     "token renew": "tokens.renew_token",
     "token revoke": "tokens.revoke_token",
+    "token root": "root_certificate.show_root",
     "node ls": "nodes.list_nodes",
     "node rm": "nodes.remove_node",
     "node contribute": "local_node.contribute",

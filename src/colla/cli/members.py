@@ -23,6 +23,8 @@ from colla.cli.completion import complete_members, complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.losses import confirm_losses, show_losses
 from colla.cli.output import format_cores, format_duration, format_list, format_size, format_time
+from colla.cli.root_certificate import REPLACE_QUESTION, replace_root
+from colla.model import finding_kinds as kinds
 
 MemberArgument = Annotated[
     str, typer.Argument(metavar="MEMBER", help="The name of the member.", autocompletion=complete_members)
@@ -223,6 +225,16 @@ async def run_removal(
     context.out.warn(*(finding for finding in response.plan.findings if finding not in plan.findings))
     show("These were added meanwhile, and are removed too:", _subtract(response.plan.removed, plan.removed))
     show("These changed meanwhile. Review them too:", _subtract(response.plan.to_review, plan.to_review))
+    if not yes and any(finding.kind is kinds.ROOT_KEY_KEPT for finding in response.plan.findings):
+        await _offer_new_root(context)
+
+
+async def _offer_new_root(context: CommandContext) -> None:
+    async with context.open_client() as client:
+        members = await client.list_members()
+    may_replace = any(member.me and member.role == "administrator" for member in members)
+    if may_replace and context.out.can_ask and context.out.ask_yes_no(REPLACE_QUESTION, default=False):
+        await replace_root(context)
 
 
 def _is_taken_over(loss: Loss, response: RemovalResponse) -> bool:

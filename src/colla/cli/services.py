@@ -55,7 +55,7 @@ from colla.cli.output import (
     format_time,
     shorten_id,
 )
-from colla.cli.own_login import note_client_addresses, set_own_login
+from colla.cli.own_login import HttpAddressOption, note_client_addresses, set_own_login
 from colla.cli.service_access import check_active
 from colla.cli.unpersisted import confirm_discarding, warn_about_discarding
 from colla.client.client import Client
@@ -457,6 +457,7 @@ async def configure_service(
             "`setup`: keep them and the public out for now.",
         ),
     ] = None,
+    http_address: HttpAddressOption = None,
     grant: GrantOption = None,
     yes: YesOption = False,
 ) -> None:
@@ -475,13 +476,14 @@ async def configure_service(
     Examples:
         colla service set diary --audience ben --audience cleo
         colla service set music --own-login ready
+        colla service set music --http-address closed
         colla service set calendar --owner ben
         colla service set calendar --delegate ben --delegate cleo
         colla service set wiki --prefer attic
     """
-    if sum(map(bool, (audience, own_login, owner, delegates, preferred))) != 1:
+    if sum(map(bool, (audience, own_login or http_address, owner, delegates, preferred))) != 1:
         raise typer.BadParameter(
-            "pass exactly one of --audience, --own-login, --owner, --delegate and --prefer"
+            "pass exactly one of --audience, --own-login or --http-address, --owner, --delegate and --prefer"
         )
     grants = [*(grant or ()), *([NARROW_GRANT] if yes else [])]
     async with context.open_client() as client:
@@ -492,8 +494,8 @@ async def configure_service(
             context.out.print_result(report, f"The audience of {report.name}: {_format_audience(report)}.")
             context.out.note(f"Its data is readable by {_format_readers(report)}.")
             context.out.warn(*change.findings)
-        elif own_login:
-            await set_own_login(context.out, client, service, own_login)
+        elif own_login or http_address:
+            await set_own_login(context.out, client, service, own_login, http_address)
         elif preferred:
             await _prefer_node(context, client, service, "" if preferred == "none" else preferred)
         elif delegates:

@@ -19,6 +19,7 @@ from colla.cli.output import (
     parse_period,
     shorten_id,
 )
+from colla.cli.root_certificate import print_root
 from colla.cli.token_access import ReadOption, RemoveOption, WriteOption, collect_access
 from colla.client.client import Client
 from colla.model.contribution import LAN_ADDRESS
@@ -26,12 +27,51 @@ from colla.model.text import ELSEWHERE
 
 NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
+AllServicesOption = Annotated[
+    bool,
+    typer.Option(
+        "--all",
+        help="Besides the services that you name, it opens all without a restricted audience, also later "
+        "ones.",
+    ),
+]
+ExpiresOption = Annotated[
+    str | None,
+    typer.Option(
+        "--expires",
+        metavar="DURATION",
+        help="How long it is valid, at most one year. Default: until it has not been used for 90 days.",
+    ),
+]
+PersonalOption = Annotated[
+    bool,
+    typer.Option(
+        "--personal",
+        help="The token is for your own device, so single sign-on opens your own accounts in apps.",
+    ),
+]
+LanGatewayOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--lan-gateway/--no-lan-gateway",
+        help="Make this node a gateway for its LAN if it is not one yet. This is the default unless the "
+        "token opens the dashboard, or its services have addresses in the group's domains.",
+    ),
+]
 DashboardOption = Annotated[
     bool,
     typer.Option(
         "--dashboard",
         help="The token also opens the dashboard, read-only, at the group's domains. This implies "
         "--personal.",
+    ),
+]
+UnencryptedOption = Annotated[
+    bool,
+    typer.Option(
+        "--unencrypted",
+        help="On the LAN, the token uses plain HTTP, so any Wi-Fi that the device joins can steal it. It is "
+        "for a device that cannot install the root certificate or find .local names, such as a television.",
     ),
 ]
 OperateOption = Annotated[
@@ -56,61 +96,43 @@ async def create_token(
             autocompletion=complete_services,
         ),
     ] = None,
-    all_services: Annotated[
-        bool,
-        typer.Option(
-            "--all",
-            help="Besides the services that you name, it opens all without a restricted audience, also later "
-            "ones.",
-        ),
-    ] = False,
+    all_services: AllServicesOption = False,
     read_only: Annotated[
         bool, typer.Option("--read-only", help="It may only read, except where you pass --write.")
     ] = False,
     read: ReadOption = None,
     write: WriteOption = None,
     remove: RemoveOption = None,
-    expires: Annotated[
-        str | None,
-        typer.Option(
-            "--expires",
-            metavar="DURATION",
-            help="How long it is valid, at most one year. Default: until it has not been used for 90 days.",
-        ),
-    ] = None,
-    personal: Annotated[
-        bool,
-        typer.Option(
-            "--personal",
-            help="The token is for your own device, so single sign-on opens your own accounts in apps.",
-        ),
-    ] = False,
+    expires: ExpiresOption = None,
+    personal: PersonalOption = False,
     dashboard: DashboardOption = False,
     operator_domain: OperateOption = "",
-    lan_gateway: Annotated[
-        bool | None,
-        typer.Option(
-            "--lan-gateway/--no-lan-gateway",
-            help="Make this node a gateway for its LAN if it is not one yet. This is the default unless the "
-            "token opens the dashboard, or its services have addresses in the group's domains.",
-        ),
-    ] = None,
+    unencrypted: UnencryptedOption = False,
+    lan_gateway: LanGatewayOption = None,
 ) -> None:
     """Create an access token, so that a phone or a visitor can use services on your behalf.
 
-    The token is shown once, as a QR code, a link and a password. It works on your LAN, and from anywhere at
-    the group's domains. The LAN has a password of its own, which works nowhere else.
+    The token is shown once, as a QR code, a link and a password. It works from anywhere at the group's
+    domains, and over HTTPS on your LAN. For the LAN, a device first installs the group's root certificate
+    with a code of its own.
 
     Examples:
         colla token create my-phone --personal
         colla token create grandma photos calendar --expires 2w
         colla token create grandpa --all --read-only --write calendar
+        colla token create television films --unencrypted
         colla token create my-phone --operate anna.example
     """
     ttl_s = None if expires is None else parse_option(parse_period, expires, "--expires")
     dashboard = dashboard or bool(operator_domain)
     request = TokenCreateRequest(
-        name, tuple(services or ()), ttl_s, personal or dashboard, operator_domain, dashboard
+        name,
+        tuple(services or ()),
+        ttl_s,
+        personal or dashboard,
+        operator_domain,
+        dashboard,
+        unencrypted=unencrypted,
     )
     access = collect_access(read, write, remove)
     request = replace(request, all_services=all_services, read_only=read_only, access=access)
@@ -119,17 +141,17 @@ async def create_token(
         named = [await client.get_service(service) for service in (*request.services, *access)]
         if lan_gateway is None and not dashboard:
             chosen = await client.list_services() if all_services or remove or not named else named
-            lan_gateway = not (chosen and all(service.sign_in_page for service in chosen))
+            lan_gateway = unencrypted or not (chosen and all(service.sign_in_page for service in chosen))
         if lan_gateway:
             await offer_lan_gateway(context.out, client)
         response = await client.create_token(request)
-    if dashboard and not any(link.link.startswith("https:") for link in response.links):
-        context.out.warn("A phone opens the dashboard over HTTPS, and the group has no domain yet.")
+    if dashboard and not any(link.network == "internet" for link in response.links):
+        context.out.warn("A phone opens the dashboard only at a domain, and the group has none yet.")
     elif not response.links:
         context.out.warn(
-            "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
-            "password works on every LAN gateway of the group. To open one, run "
-            f"`colla node contribute --gateway lan:8642`{ELSEWHERE}on a node that is connected to a LAN."
+            "The token has no link, because no LAN gateway can serve it. Run "
+            f"`colla node contribute --gateway lan:8642`{ELSEWHERE}on a member's node that is connected to a "
+            "LAN, and then create the token again."
         )
     if context.out.json:
         context.out.print_json(response)
@@ -151,6 +173,11 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
         f"The token for {token.name} can access {token.describe_scope()} on your "
         f"behalf {_describe_lifetime(token)}. It is shown only once. Keep it secret."
     )
+    is_pairing = any(link.needs_root and link.link == response.link for link in response.links)
+    if response.root and is_pairing:
+        out.note("1. Install the group's root certificate, unless the device has it already:")
+        print_root(out, response.root)
+        out.note("2. Sign in:")
     if response.link and out.is_terminal:
         out.print_verbatim(format_qr_code(response.link))
     pairs = [("scan or open", response.link)] if response.link else []
@@ -165,6 +192,12 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
                 pairs.append((f"password {where}", link.password))
             pairs += [(f"{service} {where}", url) for service, url in link.addresses.items()]
     out.print_pairs(pairs)
+    if response.root and not is_pairing:
+        out.note("For the LAN, a device first installs the root certificate that `colla token root` shows.")
+    if response.root and is_pairing:
+        out.note("If the device cannot install the root or find the .local name, use --unencrypted.")
+    if token.unencrypted:
+        out.note("On the LAN, this token is not encrypted. Use it only for a device that stays at home.")
     if any(link.network == "lan_address" for link in response.links):
         out.note(
             "If a phone cannot find the .local name, open the fallback, and use its IP address in apps too. "
@@ -206,7 +239,7 @@ async def list_tokens(
     found = [item for item in tokens if include_all or item.is_adoptable or item.status in shown]
     context.out.print_rows(
         found,
-        ("TOKEN", "NAME", "STATUS", "SERVICES", "LAST USED", "EXPIRES", "CREATED BY", "USER"),
+        ("TOKEN", "NAME", "STATUS", "SERVICES", "LAST USED", "EXPIRES", "CREATED BY", "USER", "LAN"),
         _format_row,
     )
 
@@ -222,6 +255,7 @@ def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
         f"{expiry} if unused" if item.sliding and item.status == "valid" else expiry,
         f"{item.adopted_from}, adopted by {item.member}" if item.adopted_from else item.member,
         item.user,
+        "unencrypted" if item.unencrypted else "https",
     )
 
 

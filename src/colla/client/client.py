@@ -136,6 +136,7 @@ from colla.api.services import (
     DeployRequest,
     FailureForecastInfo,
     FaultToleranceInfo,
+    HttpAddress,
     MoveResult,
     OwnLoginInfo,
     OwnLoginRequest,
@@ -169,6 +170,7 @@ from colla.api.snapshots import (
 )
 from colla.api.tokens import (
     AccessTokenInfo,
+    RootCertificateInfo,
     TokenAdoptionRequest,
     TokenChangeRequest,
     TokenChangeResponse,
@@ -535,6 +537,22 @@ class Client:
         """
         return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", TokenRevokeResponse)
 
+    async def get_root_certificate(self) -> RootCertificateInfo:
+        """Return where a device gets the group's root certificate for HTTPS on a LAN, and its fingerprint.
+
+        Raises:
+            CollaError: `not_found` if the group has none yet.
+        """
+        return await self._call("GET", "root-certificate", RootCertificateInfo)
+
+    async def replace_root_certificate(self) -> RootCertificateInfo:
+        """Replace that certificate. Tokens stay valid, but each device must install the new one.
+
+        Raises:
+            CollaError: `not_allowed` unless the member is an administrator, or `not_found`, among others.
+        """
+        return await self._call("POST", "root-certificate", RootCertificateInfo)
+
     # -- domains
 
     async def list_domains(self) -> tuple[DomainInfo, ...]:
@@ -680,14 +698,16 @@ class Client:
         """Return the addresses for the clients of an app with its own login. This asks the LAN gateways."""
         return await self._call("GET", f"services/{_quote_segment(service)}/own-login", OwnLoginInfo)
 
-    async def set_own_login(self, service: str, own_login: OwnLogin) -> OwnLoginInfo:
+    async def set_own_login(
+        self, service: str, own_login: OwnLogin | None, http_address: HttpAddress | None = None
+    ) -> OwnLoginInfo:
         """Say whether an app has its own login. With `ready`, its clients need no access token on the LAN.
 
         Raises:
             CollaError: `not_owner`, `not_found` or `bad_option`.
         """
         path = f"services/{_quote_segment(service)}/own-login"
-        return await self._call("POST", path, OwnLoginInfo, OwnLoginRequest(own_login))
+        return await self._call("POST", path, OwnLoginInfo, OwnLoginRequest(own_login, http_address))
 
     async def set_delegates(
         self, service: str, members: Sequence[str], grants: Sequence[str] = ()

@@ -62,6 +62,7 @@ from colla.core.contract.events import (
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import NodeIdentity
+from colla.core.domains.lan_root import LanRootRegistry
 from colla.core.domains.registry import DomainRegistry
 from colla.core.members.admission import ADMISSION_MESSAGES
 from colla.core.messaging.group_events import GroupEvents
@@ -194,6 +195,7 @@ class Core:
         self.services = ServiceSubsystems(self.shared, self.objects, self.findings)
         volumes.bind(self.services.volumes)
         self.domains = DomainRegistry(self.context, self.catalog, self.shared.writes)
+        self.lan_root = LanRootRegistry(self.context, self.shared.writes)
         self.alerts = AlertSubsystems(self.shared, self.members, self.findings, self.services, self.domains)
         self.mailbox = Mailbox(self.context, self.record_set, self.shared.writes)
         self.group_events = GroupEvents(self.context, self.record_set, self.shared.writes)
@@ -227,6 +229,7 @@ class Core:
             self.members.public_relays,
             self.members.upgrade_lock,
             self.domains,
+            self.lan_root,
             self.objects.names,
             self.objects.programs,
             self.objects.placer,

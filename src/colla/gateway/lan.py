@@ -2,7 +2,7 @@
 
 A phone cannot resolve colla's host names, and programs expect to be served at the root path. Each service
 therefore gets its own port, and a home page accepts the token and lists the services. This module opens and
-closes the ports, and `lan_sign_in` authorizes their requests.
+closes the ports, `lan_tls` adds HTTPS to them, and `lan_sign_in` authorizes their requests.
 
 Invariants:
 - A service's port is open only on LAN addresses and on the VPN addresses that the owner has named, and only
@@ -14,13 +14,16 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 
 from colla.gateway.browser_state import OriginHistory
 from colla.gateway.interface import Resolver, TunnelOpener, listen
 from colla.gateway.lan_sign_in import LanPortTable, LanSignIn
+from colla.gateway.lan_tls import SchemeSelector
 from colla.gateway.listener import ListenerConfig, PublicTraffic
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import Gateway
@@ -41,6 +44,7 @@ class LanGateway(Gateway):
 
     Attributes:
         problems: A sentence for each of the group's ports that the last `reconcile` could not open.
+        tls: The certificate for the group's ports, or None while this node has none.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class LanGateway(Gateway):
         self._tokens = tokens
         self._listening: dict[tuple[str, int], asyncio.Server] = {}
         self.problems: tuple[str, ...] = ()
+        self.tls: ssl.SSLContext | None = None
 
     async def open(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
         """Start listening: on the configured port, the home port, and one port per accessible service.
@@ -160,6 +165,10 @@ class LanGateway(Gateway):
         listener = listen(ip, port, purpose, "--gateway")
         if service is not None:
             self.ports.service_by_address[ip, port] = service
-        self._listening[ip, port] = await self._open(self.config, listener)
+        if port == self.config.port:
+            self._listening[ip, port] = await self._open(self.config, listener)
+        else:
+            select_scheme = partial(SchemeSelector, get_context=lambda: self.tls)
+            self._listening[ip, port] = await self._open(self.config, listener, select_scheme)
         if service is not None:
             await self._origins.bind(f"lan {port}", service)

@@ -335,7 +335,8 @@ class GatewayConnection(asyncio.Protocol):
         if self._server.admission is None:
             return  # Here the user who owns the connection matters, so connections share no routes.
         peer = (transport.get_extra_info("peername") or ("",))[0]
-        self._sender = (peer, transport.get_extra_info("sockname"))
+        is_encrypted = transport.get_extra_info("sslcontext") is not None
+        self._sender = (peer, transport.get_extra_info("sockname"), is_encrypted)
         self._is_counted = not is_trusted_proxy(peer, self._server.proxies)
         if self._is_counted and not self._server.count_connection(self.pooled.client, 1):
             self._server.admission.report_limit("too_many_requests", self.pooled.client, self._loop.time())

@@ -15,6 +15,7 @@ import asyncio
 import functools
 import logging
 import socket
+from collections.abc import Callable
 from random import Random
 from typing import Final
 
@@ -133,7 +134,12 @@ class Gateway:
         await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for clients in servers))
         await self._upstream.close()
 
-    async def _open(self, config: ListenerConfig, listener: socket.socket) -> asyncio.Server:
+    async def _open(
+        self,
+        config: ListenerConfig,
+        listener: socket.socket,
+        create_protocol: Callable[[ListenerServer], asyncio.Protocol] = ListenerServer.create_protocol,
+    ) -> asyncio.Server:
         """Start serving on a socket. All sockets with the same `config` share one connection limit."""
         if (clients := self._clients.get(config)) is None:
             handlers = GatewayHandlers(
@@ -145,7 +151,9 @@ class Gateway:
             public = self.public if config.public_only else None
             clients = self._clients[config] = ListenerServer(handlers, config.proxies, public)
         listening = await asyncio.get_running_loop().create_server(
-            clients.create_protocol, sock=listener, backlog=PUBLIC_ACCEPTS_MAX if config.public_only else 100
+            functools.partial(create_protocol, clients),
+            sock=listener,
+            backlog=PUBLIC_ACCEPTS_MAX if config.public_only else 100,
         )
         listener.listen(BACKLOG)  # asyncio has set it to the number of connections that it accepts at a time.
         self._listeners.append(listening)

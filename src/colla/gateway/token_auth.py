@@ -4,7 +4,7 @@
 
 Invariants:
 - Replicas never see a token's password.
-- A token's LAN password is accepted only on the LAN, and its HTTPS password only over HTTPS.
+- A token's LAN password is accepted only over plain HTTP on the LAN, and its HTTPS password only over HTTPS.
 - A request in progress is aborted within `RECHECK_S` after its token has ended or lost the service. One
   that writes is also aborted when its token becomes read-only.
 """
@@ -30,6 +30,7 @@ from colla.gateway.stages.authorize import TokenGrant
 from colla.gateway.stages.identify import IncomingRequest, wants_websocket
 from colla.gateway.visitors import Visitor
 from colla.model.ids import ServiceId
+from colla.model.service import LanAddress
 
 TOKEN_HEADER = "X-Colla-Access-Token"
 """The header in which an app sends a token's password if it needs `Authorization` for itself."""
@@ -61,11 +62,12 @@ class TokenHolder(msgspec.Struct, frozen=True, kw_only=True):
         group: The name of the group that issued the token.
         expires_s: When the token expires, in seconds since the Unix epoch. None if it lasts while used.
         member: The name of the member who created the token.
-        lan_name: The only host name at which LAN gateways accept the token.
+        lan_name: The only host name at which LAN gateways accept the token over plain HTTP.
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
         is_admitted: Returns whether a service's audience admits the token and the member who created it.
         has_lan_password: Whether the holder has shown only the token's LAN password.
+        is_https_only: Whether that password works only in a VPN.
         report_use: Tells the group that a client has just presented the token.
     """
 
@@ -79,6 +81,7 @@ class TokenHolder(msgspec.Struct, frozen=True, kw_only=True):
     operator_host: str = ""
     is_admitted: Callable[[ServiceId], bool]
     has_lan_password: bool = False
+    is_https_only: bool = False
     report_use: Callable[[], None]
 
     def may_use(self, service: ServiceId) -> bool:
@@ -104,6 +107,10 @@ class AccessTokenLookup(Protocol):
     """32 secret bytes that encrypt LAN sessions. They are the same on all nodes of the group."""
     lan_name: str
     """The group's multicast DNS name, at which no token works."""
+    https_name: str
+    """The name at which tokens work over HTTPS on the LAN."""
+    pairing_name: str
+    """The name at which devices get the group's root certificate."""
     home_port: int
     """The port of the group's home page on every LAN gateway."""
 
@@ -138,8 +145,16 @@ class AccessTokenLookup(Protocol):
         """Return the host name of each app, by ID, that this node serves on its LAN without a token."""
         ...
 
+    def list_app_addresses(self) -> dict[ServiceId, LanAddress]:
+        """Return the address on the LAN of each app with its own login, whether or not it is served."""
+        ...
+
+    def find_root(self) -> bytes:
+        """Return the group's root certificate in DER, or `b""` if it has none."""
+        ...
+
     def list_lan_names(self, *, only_valid: bool) -> list[str]:
-        """Return the multicast DNS name of each token, or only of each valid one."""
+        """Return the multicast DNS name of each unencrypted token, or only of each valid one."""
         ...
 
     async def fetch_icon(self, name: str) -> str:

@@ -1,7 +1,7 @@
 """The encrypted cookie values with which browsers use an access token. Gateways store no sessions.
 
-At a LAN gateway, a session is the token's LAN password, encrypted with a key that all nodes of the group can
-derive. Over HTTPS, `sign_in` chooses the content and the keys.
+At a LAN gateway, a session is the password that was entered, encrypted with a key that all nodes of the group
+can derive. At a domain, `sign_in` chooses the content and the keys.
 
 Invariants:
 - A value reveals nothing about its content, and any change makes it unreadable.

@@ -31,7 +31,7 @@ class Visitor(NamedTuple):
 
     Attributes:
         address: The client's IP address, or `UNKNOWN_ADDRESS` if a trusted proxy did not report a valid one.
-        scheme: `https` if a trusted proxy reports that the client used it, and otherwise `http`.
+        scheme: `https` if the client used it here, or a trusted proxy reports that, and otherwise `http`.
         is_proxied: Whether the request arrived from a trusted proxy.
     """
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from colla.model.domains import list_valid_domains
 from colla.model.encrypted_variables import list_values, map_values
-from colla.model.lan import derive_app_lan_url
+from colla.model.lan import derive_app_lan_url, format_app_https_url, is_lan_name
 from colla.model.service import Service, Specification
 
 UrlPart = Literal["url", "host", "hostname", "scheme", "websocket_scheme"]
@@ -35,6 +35,8 @@ def choose_base_url(service: Service) -> str | None:
     if hosts := list_valid_domains((*specification.domains, *service.accepted_hosts)):
         return f"https://{hosts[0]}"
     if specification.own_login == "ready":
+        if (address := specification.lan_address) and address.is_https_only and is_lan_name(address.name):
+            return format_app_https_url(address.name, service.id)
         return derive_app_lan_url(service.id)
     return specification.default_url
 

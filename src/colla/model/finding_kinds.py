@@ -719,7 +719,20 @@ SHARED_ORIGIN: Final = FindingKind("shared_origin", dismissal=None, grouping=Non
 SINGLE_ADDRESS: Final = FindingKind(
     "single_address", dismissal=Dismissal("one-address", "service", is_settled=False), grouping=None
 )
+ROOT_KEY_KEPT: Final = FindingKind(
+    "root_key_kept",
+    dismissal=Dismissal("root-key", "subject", is_settled=True),
+    grouping=None,
+    panel="tokens",
+)
+ROOT_KEY_MISSING: Final = FindingKind("root_key_missing", dismissal=None, grouping=None)
 SINGLE_LAN_GATEWAY: Final = FindingKind("single_lan_gateway", dismissal=None, grouping=None)
+TOKEN_UNENCRYPTED: Final = FindingKind(
+    "token_unencrypted",
+    dismissal=Dismissal("unencrypted-tokens", "subject", is_settled=True),
+    grouping=None,
+    panel="tokens",
+)
 UDP: Final = FindingKind("udp", dismissal=None, grouping=None)
 UNREACHABLE: Final = FindingKind("unreachable", dismissal=None, grouping=None)
 
@@ -803,9 +816,9 @@ ABSOLUTE_LINKS: Final = FindingKind("absolute_links", dismissal=None, grouping=N
 ACCOUNTS_NOT_STORED: Final = FindingKind("accounts_not_stored", dismissal=None, grouping=None)
 AUDIENCE_OF_PUBLIC_SERVICE: Final = FindingKind("audience_of_public_service", dismissal=None, grouping=None)
 CALLER_OUTSIDE_AUDIENCE: Final = FindingKind("caller_outside_audience", dismissal=None, grouping=None)
-CLIENTS_NEED_HTTPS: Final = FindingKind("clients_need_https", dismissal=None, grouping=None)
 CONTAINER_FAILING: Final = FindingKind("container_failing", dismissal=None, grouping=None, panel="service")
 DOMAIN_NEEDS_TOKEN: Final = FindingKind("domain_needs_token", dismissal=None, grouping=None)
+DOMAIN_NOT_USED: Final = FindingKind("domain_not_used", dismissal=None, grouping=None)
 DOMAIN_NOT_SERVED: Final = FindingKind("domain_not_served", dismissal=None, grouping=None)
 LAPTOP_FULL: Final = FindingKind(
     "laptop_full", dismissal=Dismissal("full-laptop", "subject", is_settled=False), grouping=None

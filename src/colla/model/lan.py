@@ -7,27 +7,51 @@ from __future__ import annotations
 
 import re
 from base64 import b32encode
+from functools import lru_cache
 
 from colla.model.ids import GroupId, ServiceId, digest
 
 # Both ranges are below the usual ephemeral ports, so outgoing connections do not take them.
 HOME_PORTS = range(19_200, 19_900)
 SERVICE_PORTS = range(20_000, 30_000)
+APP_NAMES = 64
+"""How many apps with their own login can have HTTPS. The number is part of every group's intermediate."""
 _LAN_NAME = re.compile(r"colla-[a-z2-7]{8}\.local")
 
 
 def derive_lan_name(group: GroupId) -> str:
-    """Return the group's multicast DNS name, such as `colla-k3vq7wxa.local`. It reveals nothing about it."""
+    """Return the name for which all gateways answer, such as `colla-k3vq7wxa.local`. It accepts no token."""
     return _choose_name(b"colla lan name 1" + group)
 
 
+def derive_https_name(group: GroupId) -> str:
+    """Return the name at which tokens work over HTTPS. Only gateways with a certificate answer for it."""
+    return _choose_name(b"colla https name 1" + group)
+
+
+def derive_pairing_name(group: GroupId) -> str:
+    """Return the name at which a device gets the group's root. Browsers refuse HTTP at the HTTPS name."""
+    return _choose_name(b"colla pairing name 1" + group)
+
+
+@lru_cache(maxsize=16)
+def list_app_names(group: GroupId) -> tuple[str, ...]:
+    """Return the pool of HTTPS names for apps with their own login."""
+    return tuple(_choose_name(b"colla app https name 1" + group + bytes([at])) for at in range(APP_NAMES))
+
+
+def list_https_names(group: GroupId) -> tuple[str, ...]:
+    """Return all names that the group's intermediate may certify."""
+    return (derive_https_name(group), *list_app_names(group))
+
+
 def derive_token_lan_name(group: GroupId, token_id: bytes) -> str:
-    """Return the only multicast DNS name at which an access token works. No other name helps to guess it."""
+    """Return the only multicast DNS name at which a token works over HTTP. No other helps to guess it."""
     return _choose_name(b"colla token lan name 1" + group + token_id)
 
 
 def derive_app_lan_name(service: ServiceId) -> str:
-    """Return the multicast DNS name of an app with its own login. It accepts no token.
+    """Return the name of an app with its own login for plain HTTP. It accepts no token.
 
     Each app has its own name, because not every gateway serves it, and all ports of a name share cookies.
     """
@@ -35,8 +59,13 @@ def derive_app_lan_name(service: ServiceId) -> str:
 
 
 def derive_app_lan_url(service: ServiceId) -> str:
-    """Return the URL, without a path, at which clients on a LAN reach an app whose own login is `ready`."""
+    """Return the unencrypted URL, without a path, of an app with its own login."""
     return f"http://{derive_app_lan_name(service)}:{preferred_port(service)}"
+
+
+def format_app_https_url(name: str, service: ServiceId) -> str:
+    """Return the URL, without a path, of an app with its own login that has this one of `list_app_names`."""
+    return f"https://{name}:{preferred_port(service)}"
 
 
 def is_lan_name(name: str) -> bool:

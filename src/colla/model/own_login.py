@@ -13,14 +13,17 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import Finding, warn_about_service
-from colla.model.ids import MemberId
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.ids import GroupId, MemberId, ServiceId, digest
+from colla.model.lan import list_app_names
 from colla.model.mount_changes import find_hidden_paths
-from colla.model.service import OwnLogin, Service, SignedSpecification, Specification
+from colla.model.service import LanAddress, OwnLogin, Service, SignedSpecification, Specification
 
 OWN_LOGIN: Final = "own_login"
 
@@ -28,6 +31,35 @@ OWN_LOGIN: Final = "own_login"
 def admits_own_clients(specification: Specification) -> bool:
     """Return whether clients without a token may reach the app through the gateways of its audience."""
     return specification.own_login == "ready" and find_own_login_obstacle(specification) is None
+
+
+def assign_lan_addresses(group: GroupId, services: Iterable[Service]) -> dict[ServiceId, LanAddress]:
+    """Return the address of each app with its own login. No two share a name, and so its cookies.
+
+    An app keeps the name that it has stored, unless another has stored it too. The others get a free one by
+    linear probing, and those that are open come first, so that a new app takes no name that is in use.
+    """
+    apps = [service for service in services if service.specification.own_login != "no"]
+    stored = {app.id: app.specification.lan_address for app in apps if app.specification.lan_address}
+    taken = Counter(address.name for address in stored.values())
+    pool = list_app_names(group)
+    addresses = {
+        app: address for app, address in stored.items() if address.name in pool and taken[address.name] == 1
+    }
+    for app in sorted(apps, key=lambda app: (not keeps_http_address(app.specification), app.id)):
+        if app.id not in addresses:
+            start = int.from_bytes(digest(app.id)) % len(pool)
+            name = next((name for name in (*pool[start:], *pool[:start]) if name not in taken), "")
+            taken[name] = 1
+            addresses[app.id] = LanAddress(name, not keeps_http_address(app.specification))
+    return addresses
+
+
+def keeps_http_address(specification: SignedSpecification) -> bool:
+    """Return whether an app has an address for plain HTTP: by its owner's choice, or from colla 0.2."""
+    if specification.lan_address:
+        return not specification.lan_address.is_https_only
+    return specification.own_login == "ready" or bool(specification.setup_marker)
 
 
 def needs_setup_marker(specification: Specification) -> bool:
@@ -59,6 +91,12 @@ def check_may_skip_setup(specification: Specification) -> None:
         )
 
 
+def make_no_login_error(name: str) -> CollaError:
+    """Return the `bad_option` error for a change to the address of an app without its own login."""
+    text = f"{name} has no address of its own on the LAN, because it does not count as having its own login."
+    return CollaError("bad_option", text, f"If it has one, run `colla service set {name} --own-login setup`.")
+
+
 def find_own_login_obstacle(specification: Specification) -> CollaError | None:
     """Return the `bad_option` error that says why an app cannot have its own login, or None if it can."""
     name = specification.name
@@ -86,6 +124,19 @@ def carry_own_login(current: Specification, following: Specification) -> OwnLogi
         return current.own_login
     may_lose_accounts = any(hidden.is_writable for hidden in find_hidden_paths(current, following))
     return "setup" if may_lose_accounts or current.environment != following.environment else "ready"
+
+
+def warn_about_http_address(name: str) -> Finding:
+    """Return the warning that the app `name` still has its address for plain HTTP."""
+    text = (
+        f"{name} has an unencrypted address in the home network. A device on any Wi-Fi that a client joins "
+        "can answer for it, and ask the client for its password."
+    )
+    hint = (
+        f"Give its clients the https address that `colla inspect {name}` shows. If one cannot use that, keep "
+        f"this one with `colla service set {name} --http-address open`."
+    )
+    return warn_about_service(name, kinds.PASSWORD_UNENCRYPTED, text, Fix("close_http_address"), hint=hint)
 
 
 def warn_about_setup(name: str) -> Finding:

@@ -647,6 +647,18 @@ class PartSignature(msgspec.Struct, frozen=True, array_like=True):
     signature: bytes = b""
 
 
+class LanAddress(msgspec.Struct, frozen=True):
+    """Where the clients of an app with its own login reach it on a LAN.
+
+    Attributes:
+        name: Its name for HTTPS, from the group's pool. It is empty if the pool had none left.
+        is_https_only: Whether its address for plain HTTP is closed.
+    """
+
+    name: Annotated[str, Meta(max_length=64)]
+    is_https_only: Annotated[bool, Since(20)] = False
+
+
 class SignedSpecification(Specification, frozen=True, kw_only=True):
     """One version of a service's definition, as it is stored in the group's signed, replicated state.
 
@@ -660,6 +672,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         signatures: Prove who wrote its program.
         authors: The present owner, and then who wrote its program and its secrets. The catalog computes this
             from the signatures and the records, and never reads what a record claims.
+        lan_address: Chosen when `own_login` first becomes `ready`. An app that colla 0.2 opened has none.
     """
 
     owner: MemberId
@@ -670,6 +683,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
     setup_marker: SetupMarker = b""
     signatures: tuple[PartSignature, ...] = ()
     authors: tuple[Author, ...] = ()
+    lan_address: LanAddress | None = None
 
     def list_authors(self) -> tuple[Author, ...]:
         """Return `authors`, or only the creator for a version that is not in the catalog yet."""

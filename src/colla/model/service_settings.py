@@ -359,6 +359,7 @@ def keep_restrictions(earlier: SignedSpecification, current: SignedSpecification
         audience=current.audience,
         own_login="no" if find_own_login_obstacle(earlier) else carry_own_login(current, earlier),
         setup_marker=current.setup_marker,
+        lan_address=current.lan_address,
         public=earlier.public and current.public,
         public_ports=public_ports,
         expose=tuple(port for port in opened if port in (*current.expose, *current.public_ports)),

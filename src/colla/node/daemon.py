@@ -81,6 +81,7 @@ from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer
 from colla.node.ingress.forward_file import load_port_forwards
 from colla.node.ingress.lan_offers import LanOffers
+from colla.node.ingress.lan_root import GatewayCertificate
 from colla.node.ingress.origin_file import load_origin_history
 from colla.node.ingress.service_access import (
     TUNNEL_STREAM,
@@ -456,6 +457,7 @@ class NodeDaemon(DaemonBase):
             load_origin_history(self.directory),
             create_public_traffic(self.settings.current.public_gateway, self.directory),
             self.monitoring.requests,
+            GatewayCertificate(self._get_core, self.core_client),
         )
 
     def _create_workload_api(self, resolver: NodeResolver) -> WorkloadApiServer:

@@ -14,6 +14,7 @@ The nodes at home are LAN gateways. A rented server, which runs and stores nothi
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 import subprocess
 from collections.abc import AsyncIterator
@@ -82,12 +83,20 @@ class FamilyHome(ContainerCluster):
         Neither device can resolve the other's names, so a link to the wrong one fails.
         """
         if DOMAIN in url:
-            trust = (f"{name}={self.internet.roots}" for name in ("CURL_CA_BUNDLE", "GIT_SSL_CAINFO"))
+            trust = (
+                f"{name}={self.internet.roots}"
+                for name in ("CURL_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS")
+            )
             done = await self.internet.run("visitor", "env", *trust, *words)
         else:
             done = await self.phone.run(*words)
         print(f"A client of {url} exited with {done.returncode}.", done.stderr[-800:])
         return done
+
+    async def install_root(self) -> None:
+        """Install the group's root certificate on the phone."""
+        root = json.loads(await self.colla(self.nodes[0], "token", "root", "--json"))
+        await self.phone.install_root(root["link"], root["fingerprint"])
 
     async def bind_domain(self, service: str, advice: str = "") -> str:
         """Add the domain, give the service its name there, and return its URL. colla must print `advice`."""

@@ -56,7 +56,7 @@ async def start_gateway(node: RealNode) -> None:
 @asynccontextmanager
 async def pair_phone(node: RealNode, *words: str) -> AsyncIterator[TokenPhone]:
     """Run `colla token create WORDS`, and yield a client that has the token."""
-    created = await node.run_colla("token", "create", *words, "--no-lan-gateway", "--json")
+    created = await node.run_colla("token", "create", *words, "--unencrypted", "--no-lan-gateway", "--json")
     headers = {TOKEN_HEADER: json.loads(created.stdout)["password"]}
     urls = {
         service.name: f"http://{LAN_IP}:{preferred_port(ServiceId(bytes.fromhex(service.id)))}/"

@@ -127,7 +127,7 @@ class SeleniumBrowser:
         assert self.driver.execute_script("return document.documentElement.scrollWidth") <= WIDTH, name
 
 
-def make_options(engine: str) -> ArgOptions:
+def make_options(engine: str, profile: Path | None) -> ArgOptions:
     """Return the options that tell the driver which browser to start."""
     if engine == "webkit":
         webkit = webdriver.WebKitGTKOptions()
@@ -138,6 +138,10 @@ def make_options(engine: str) -> ArgOptions:
     firefox = webdriver.FirefoxOptions()
     firefox.binary_location = shutil.which("firefox-esr")
     firefox.enable_bidi = True
+    firefox.accept_insecure_certs = False
+    if profile is not None:
+        firefox.add_argument("-profile")
+        firefox.add_argument(str(profile))
     return firefox
 
 
@@ -158,7 +162,7 @@ def is_driver_listening() -> bool:
 
 @contextmanager
 def open_selenium(
-    engine: str, host: Sequence[str], directory: Path, prefix: Sequence[str] = ()
+    engine: str, host: Sequence[str], directory: Path, prefix: Sequence[str] = (), trusted: Path | None = None
 ) -> Iterator[SeleniumBrowser]:
     """Start a browser that has never been used, and assert afterward that no script failed.
 
@@ -169,9 +173,11 @@ def open_selenium(
         host: The command prefix that `Network.add` has returned for the browser's host.
         directory: A new directory for the browser's profile and log.
         prefix: The command prefix for the browser, if it needs more than the host's network.
+        trusted: An NSS database with the roots that Firefox trusts. WebKit uses those of its system.
     """
     directory.mkdir()
     log = directory / "log"
+    options = make_options(engine, trusted and shutil.copytree(trusted, directory / "profile"))
     with ExitStack() as stack:
         xvfb = ["Xvfb", "-displayfd", "1", "-screen", "0", f"{WIDTH}x{HEIGHT}x24"]
         x_server = stack.enter_context(run_process_group(xvfb, stdout=subprocess.PIPE))
@@ -183,7 +189,7 @@ def open_selenium(
         stack.enter_context(enter_network(host))
         WebDriverWait(None, ACTION_TIMEOUT_MS / 1000, 0.1).until(lambda _: is_driver_listening())
         config = ClientConfig(f"http://127.0.0.1:{DRIVER_PORT}", proxy=Proxy({"proxyType": ProxyType.DIRECT}))
-        with webdriver.Remote(RemoteConnection(client_config=config), options=make_options(engine)) as driver:
+        with webdriver.Remote(RemoteConnection(client_config=config), options=options) as driver:
             driver.file_detector = UselessFileDetector()  # The browser reads our files itself.
             if engine == "webkit":
                 driver.set_window_size(WIDTH, HEIGHT)

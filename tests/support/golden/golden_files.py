@@ -19,6 +19,7 @@ from colla.core.alerts import dismissals, notification_log, problems, set_aside,
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
+from colla.core.domains.lan_root import LanRootBody
 from colla.core.domains.registry import CertificateBody, DomainOwnerBody, GatewayBody
 from colla.core.members import facts
 from colla.core.members.access_tokens import (
@@ -111,6 +112,7 @@ _TYPES: dict[str, Any] = {
     "record/domain-settings": DomainSettings,
     "record/gateway": GatewayBody,
     "record/certificate": CertificateBody,
+    "record/lan-root": LanRootBody,
     "record/alert-subscription": subscriptions.SubscriptionBody,
     "record/alert-keys": subscriptions.SubscriptionKeysBody,
     "record/alert-status": subscriptions.SenderStatusBody,

@@ -8,6 +8,9 @@ a daemon and change how this computer resolves names.
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import shutil
+import ssl
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -28,11 +31,21 @@ FILES = {
     "resolv.conf": "nameserver 127.0.0.1\n",
     "passwd": "root:x:0:0::/root:/bin/sh\navahi:x:0:0::/:/bin/false\n",
     "group": "root:x:0:\navahi:x:0:\n",
+    "roots.pem": "",
+    "hosts": "127.0.0.1 localhost\n",
     "avahi.conf": "[server]\nenable-dbus=no\nuse-ipv6=no\n[publish]\ndisable-publishing=yes\n",
 }
 START = """mount -t tmpfs none /run
-for file in nsswitch.conf resolv.conf passwd group; do mount --bind $file /etc/$file; done
+for file in hosts nsswitch.conf resolv.conf passwd group; do mount --bind $file /etc/$file; done
+mount --bind roots.pem /etc/ssl/certs/ca-certificates.crt
 exec "$0" --file "$PWD/avahi.conf" --no-drop-root --no-chroot --no-rlimits"""
+TRUST_VARIABLES = (
+    "SSL_CERT_FILE",
+    "REQUESTS_CA_BUNDLE",
+    "CURL_CA_BUNDLE",
+    "GIT_SSL_CAINFO",
+    "NODE_EXTRA_CA_CERTS",
+)
 
 needs_avahi = pytest.mark.skipif(not AVAHI.exists(), reason="Avahi is not unpacked; see .ci/nightly")
 
@@ -43,6 +56,34 @@ class MdnsPhone:
 
     prefix: list[str]
     chromium: Path
+
+    @property
+    def nss_database(self) -> Path:
+        """Chromium's store of certificates. Firefox can use it as its profile."""
+        return self.chromium.parent / ".pki/nssdb"
+
+    def add_host(self, name: str, address: str) -> None:
+        """Make a name outside `.local` resolve, as a hostile network's DNS could."""
+        with self.chromium.with_name("hosts").open("a") as hosts:
+            hosts.write(f"{address} {name}\n")
+
+    async def install_root(self, link: str, fingerprint: str) -> None:
+        """Follow a first code as a person does, and trust only its root. A browser must start later."""
+
+        async def download() -> str:
+            return (await self.run("curl", "-fsm10", f"{link}colla-root.pem")).stdout
+
+        pem = await eventually(download, "the phone downloads the root")
+        assert hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).digest() == bytes.fromhex(fingerprint)
+        await asyncio.to_thread(self._trust, pem)
+
+    def _trust(self, pem: str) -> None:
+        roots = self.chromium.with_name("roots.pem")
+        roots.write_text(pem)
+        shutil.rmtree(self.nss_database, ignore_errors=True)
+        self.nss_database.mkdir(parents=True)
+        for words in (["-N", "--empty-password"], ["-A", "-t", "C,,", "-n", "group", "-i", roots]):
+            subprocess.run(["certutil", "-d", f"sql:{self.nss_database}", *words], check=True)
 
     async def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command on the phone, whatever its exit code."""
@@ -61,6 +102,7 @@ async def start_phone(
         str(path) for pattern in ("lib/*-gnu", "usr/lib/*-gnu") for path in AVAHI.glob(pattern)
     )
     variables = ["env", f"LD_LIBRARY_PATH={libraries}", "no_proxy=*"]
+    variables += [f"{name}={directory / 'roots.pem'}" for name in TRUST_VARIABLES]
     start = ("unshare", "--mount", "sh", "-ec", START, str(AVAHI / "usr/sbin/avahi-daemon"))
     entering = (site or network).add("phone")
     daemon = await asyncio.create_subprocess_exec(*entering, *variables, *start, cwd=directory)
@@ -69,7 +111,7 @@ async def start_phone(
         await eventually(Path(f"/proc/{daemon.pid}/root/run/avahi-daemon/socket").exists, "Avahi runs")
         chromium = directory / "chromium"
         await asyncio.to_thread(
-            chromium.write_text, f'#!/bin/sh -f\nexec {" ".join(prefix)} {CHROMIUM} "$@"\n'
+            chromium.write_text, f'#!/bin/sh -f\nexec {" ".join(prefix)} HOME={directory} {CHROMIUM} "$@"\n'
         )
         await asyncio.to_thread(chromium.chmod, 0o755)
         yield MdnsPhone(prefix, chromium)

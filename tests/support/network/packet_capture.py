@@ -19,31 +19,34 @@ line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 24)
 line.bind((sys.argv[1], ALL_PROTOCOLS))
 print(flush=True)
 seen = []
-start = bytearray(64)
+start = bytearray(int(sys.argv[2]))
 while line in select.select([line, sys.stdin], [], [])[0]:
     size, (_, protocol, direction, *_) = line.recvfrom_into(start, 0, socket.MSG_TRUNC)
     if direction in (socket.PACKET_OUTGOING, socket.PACKET_HOST) and protocol in IP_PROTOCOLS:
-        seen.append((time.monotonic(), direction, size, start.hex()))
+        seen.append((time.monotonic(), direction, size, start[:size].hex()))
 for fields in seen:
     print(*fields)
 """
 
 
 class CapturedPacket(NamedTuple):
-    """An IP packet, with its monotonic time. The port is 0 unless the packet is TCP or UDP."""
+    """An IP packet, with its monotonic time and its start. The port is 0 unless the packet is TCP or UDP."""
 
     at_s: float
     is_outgoing: bool
     size_bytes: int
     remote_ip: IPv4Address | IPv6Address
     remote_port: int
+    start: bytes
 
 
 @contextmanager
-def capture_packets(prefix: Sequence[str], device: str = "home0") -> Iterator[list[CapturedPacket]]:
+def capture_packets(
+    prefix: Sequence[str], device: str = "home0", kept_bytes: int = 64
+) -> Iterator[list[CapturedPacket]]:
     """Yield a list that gets, when the block ends, the packets from `device` and those addressed to it."""
     packets: list[CapturedPacket] = []
-    command = [*prefix, sys.executable, "-IS", "-c", CAPTURE, device]
+    command = [*prefix, sys.executable, "-IS", "-c", CAPTURE, device, str(kept_bytes)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as capture:
         assert capture.stdout and capture.stdout.readline(), "the capture did not start"
         yield packets
@@ -77,4 +80,4 @@ def _parse_packet(line: str) -> CapturedPacket:
     port = 0
     if protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
         port = int.from_bytes(payload[2:4] if is_outgoing else payload[:2])
-    return CapturedPacket(float(at_s), is_outgoing, int(size_bytes), ip_address(address), port)
+    return CapturedPacket(float(at_s), is_outgoing, int(size_bytes), ip_address(address), port, start)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from typer.testing import Result
 
+from colla import Client
 from colla.api.invites import InviteInfo
 from colla.api.members import (
     FormerMemberInfo,
@@ -18,6 +21,10 @@ from colla.api.members import (
     TransferServiceResponse,
 )
 from colla.api.protocol import ApiError
+from colla.api.tokens import RootCertificateInfo
+from colla.cli.output import CommandOutput
+from colla.model import finding_kinds as kinds
+from colla.model.findings import Finding
 
 RunColla = Callable[..., Result]
 CHANGED = GroupChangeResponse(2)
@@ -86,6 +93,22 @@ def test_a_removal_lists_its_effects_and_needs_confirmation(
     assert result.exit_code == 0 and node.bodies(f"DELETE {noun}s/{name}") == [None]
     before, after = result.stdout.split("2 nodes")
     assert "the tablet" in before and "the tablet" not in after and "the latecomer" in after
+
+
+@pytest.mark.parametrize("role", ["administrator", "member"])
+def test_the_removal_of_a_gateway_offers_a_new_root(
+    colla: RunColla, node: Any, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    monkeypatch.setattr(CommandOutput, "can_ask", True)
+    monkeypatch.setattr(CommandOutput, "ask_yes_no", lambda *_, default: True)
+    monkeypatch.setattr(Client, "list_members", AsyncMock(return_value=[SimpleNamespace(me=True, role=role)]))
+    plan = RemovalPlan((), (), (Finding("warning", kinds.ROOT_KEY_KEPT.code, "It keeps the key."),))
+    node.respond("GET nodes/hall/removal", plan).respond("DELETE nodes/hall", RemovalResponse(2, (), plan))
+    node.respond("GET root-certificate", RootCertificateInfo("http://first.local/", "old root", "AA"))
+    node.respond("POST root-certificate", RootCertificateInfo("http://first.local/", "new root", "BB"))
+    result = colla("node", "rm", "hall")
+    assert result.exit_code == 0 and "It keeps the key." in result.stderr
+    assert ("SHA-256\tBB" in result.stdout) == (role == "administrator")
 
 
 def test_an_offer_is_not_reported_as_a_transfer(colla: RunColla, node: Any) -> None:

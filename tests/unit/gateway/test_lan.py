@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import plistlib
 import re
 import socket
+import ssl
+import time
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from functools import partial
@@ -16,17 +20,23 @@ from urllib.parse import urlsplit
 import aiohttp
 import pytest
 from support.free_ports import pick_port
+from support.waiting import eventually
 
 from colla.gateway.error_pages import HOST_FOREIGN
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.lan import LAN_ADDRESS, LanGateway
 from colla.gateway.lan_sign_in import list_service_urls
+from colla.gateway.lan_tls import create_server_context
 from colla.gateway.listener import ListenerConfig
+from colla.gateway.pairing_page import PROFILE_PATH
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import TOKEN_HEADER, TokenHolder
 from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
-from colla.model.lan import derive_app_lan_name
+from colla.model.ids import GroupId
+from colla.model.lan import derive_app_lan_name, derive_https_name, derive_pairing_name, list_app_names
+from colla.model.lan_certificates import create_authority, format_fingerprint
+from colla.model.service import LanAddress
 
 ON_LAN = "127.0.0.2"
 SECOND = "127.0.0.4"
@@ -34,6 +44,11 @@ GROUP_NAME = "colla-abcdefgh.local"
 NAME = "colla-ofsesame.local"
 OTHER_NAME = "colla-ofothers.local"
 ENDED_NAME = "colla-hasended.local"
+GROUP = GroupId(bytes(32))
+HTTPS_NAME = derive_https_name(GROUP)
+PAIRING_NAME = derive_pairing_name(GROUP)
+AUTHORITY = create_authority(GROUP)
+TRUST = ssl.create_default_context(cadata=AUTHORITY.root)
 make_holder = partial(
     TokenHolder, group="circle", expires_s=1e10, is_admitted=lambda service: True, report_use=lambda: None
 )
@@ -41,6 +56,7 @@ HOLDERS = {
     "sesame": make_holder(name="<phone>", services=(b"wiki",), lan_name=NAME, has_lan_password=True),
     "all": make_holder(name="all", services=(), lan_name=OTHER_NAME, has_lan_password=True),
     "for-https": make_holder(name="all", services=()),
+    "for-vpn": make_holder(name="all", services=(), has_lan_password=True, is_https_only=True),
 }
 BASIC = "Basic " + b64encode(b"me:sesame").decode()
 
@@ -60,6 +76,8 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
 
     opened = {b"wiki": "wiki", b"diary": "diary"}
     own_login: dict[bytes, str] = {}
+    addresses = {b"wiki": LanAddress(list_app_names(GROUP)[0])}
+    token_names = [NAME, OTHER_NAME]
     node: Any = SimpleNamespace(
         locate=lambda name: ResolvedService(
             name.encode(), name, "circle", (UpstreamLocation(b"r", b"n", "attic", 0),)
@@ -73,7 +91,11 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         list_own_login_apps=lambda: own_login,
         session_key=bytes(32),
         lan_name=GROUP_NAME,
-        list_lan_names=lambda only_valid: [NAME, OTHER_NAME],
+        list_lan_names=lambda only_valid: token_names,
+        https_name=HTTPS_NAME,
+        pairing_name=PAIRING_NAME,
+        list_app_addresses=lambda: addresses,
+        find_root=lambda: AUTHORITY.root,
         fetch_icon=fetch_icon,
     )
     # Tests run in parallel, so they cannot use the fixed ports.
@@ -87,6 +109,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     async def open_gateway(ip: str, proxies: tuple[str, ...] = ()) -> LanGateway:
         config = ListenerConfig(LAN_ADDRESS, port, public_only=True, proxies=proxies)
         gateways.append(LanGateway(node, node, Random(0), config, node))
+        gateways[-1].tls = create_server_context(GROUP, AUTHORITY.intermediate, AUTHORITY.key, time.time())
         await gateways[-1].open([ip])
         return gateways[-1]
 
@@ -95,7 +118,14 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     urls |= {"front": f"http://{ON_LAN}:{port}", "home": f"http://{ON_LAN}:{node.home_port}"}
     cookie = f"colla-token-colla-abcdefgh={create_session(node.session_key, b'sesame')}"
     yield SimpleNamespace(
-        gateway=gateway, open_gateway=open_gateway, opened=opened, own_login=own_login, cookie=cookie, **urls
+        gateway=gateway,
+        open_gateway=open_gateway,
+        opened=opened,
+        own_login=own_login,
+        cookie=cookie,
+        addresses=addresses,
+        token_names=token_names,
+        **urls,
     )
     for gateway in gateways:
         await gateway.close()
@@ -333,3 +363,118 @@ async def test_an_own_login_needs_no_token_only_at_its_name_and_from_the_lan(lan
     await lan.gateway.reconcile([ON_LAN])
     with pytest.raises(aiohttp.ClientConnectorError):
         await send_request(lan.wiki, Host=name)
+
+
+async def send_securely(
+    url: str, host: str = HTTPS_NAME, method: str = "GET", data: Any = None, **headers: str
+) -> tuple[int, str]:
+    """Send a request to the port of an `http` URL as a device with the root does."""
+    sent = {"Host": host} | {name.replace("_", "-"): value for name, value in headers.items()}
+    options: Any = {"headers": sent, "data": data, "allow_redirects": False, "server_hostname": host}
+    async with (
+        aiohttp.ClientSession() as session,
+        session.request(method, url.replace("http:", "https:"), ssl=TRUST, **options) as answer,
+    ):
+        return answer.status, f"{answer.headers}{await answer.text()}"
+
+
+async def test_https_signs_in_with_a_cookie_that_never_travels_unencrypted(lan: Any) -> None:
+    form = {"password": "for-https"}
+    _, reply = await send_securely(
+        lan.home + TOKEN_PATH, method="POST", data=form, Origin=f"https://{HTTPS_NAME}"
+    )
+    cookie, attributes = re.findall(r"(__Host-colla-lan=[^;]*)([^']*)", reply)[0]
+    assert "; Secure" in attributes and "Strict-Transport-Security" in reply
+    assert (
+        lan.wiki.replace(f"http://{ON_LAN}", f"https://{HTTPS_NAME}")
+        in (await send_securely(lan.home, Cookie=cookie))[1]
+    )
+    second = await lan.open_gateway(SECOND)
+    for url in (lan.wiki, lan.wiki, list_urls(second, SECOND)["wiki"]):
+        status, seen = await send_securely(url, Cookie=cookie)
+        assert status == 200 and "X-Forwarded-Proto: https" in seen and "Strict-Transport-Security" in seen
+        assert "__Host-colla" not in seen
+        # The same headers must not find the route that the fast path has just cached.
+        assert (await send_request(url, Host=HTTPS_NAME, Cookie=cookie))[0] == 403
+    assert (await send_securely(lan.wiki, Authorization=BASIC))[0] == 401
+
+
+async def test_only_the_home_page_asks_for_the_https_password(lan: Any) -> None:
+    home = lan.home.replace(f"http://{ON_LAN}", f"https://{HTTPS_NAME}")
+    for url in (lan.wiki, lan.wiki.rstrip("/") + TOKEN_PATH):
+        status, page = await send_securely(url, Accept="text/html")
+        assert status == 303 and home in page
+    assert 'data-link="yes"' in (await send_securely(lan.home + TOKEN_PATH, Sec_Fetch_Site="none"))[1]
+    assert 'data-link="no"' in (await send_securely(lan.home + TOKEN_PATH, Sec_Fetch_Site="cross-site"))[1]
+
+
+async def test_plain_http_invites_no_password_unless_a_token_is_unencrypted(lan: Any) -> None:
+    status, page = await send_request(lan.home, Host=HTTPS_NAME, Accept="text/html")
+    assert status == 303 and f"https://{HTTPS_NAME}" in page
+    lan.token_names.clear()
+    for host in (HTTPS_NAME, ON_LAN):
+        for headers in ({}, {"Accept": "text/html", "Authorization": BASIC}):
+            status, page = await send_request(lan.wiki, Host=host, **headers)
+            assert status == 403 and "WWW-Authenticate" not in page and "<form" not in page
+    reader, writer = await asyncio.open_connection(ON_LAN, urlsplit(lan.wiki).port)
+    writer.write(
+        f"GET https://{HTTPS_NAME}/ HTTP/1.1\r\nHost: x\r\n{TOKEN_HEADER}: for-https\r\n\r\n".encode()
+    )
+    assert b" 403 " in await reader.readline()
+    writer.close()
+
+
+async def test_the_lan_password_of_a_default_token_works_only_in_a_vpn(lan: Any) -> None:
+    await lan.gateway.reconcile([ON_LAN], ["127.0.0.3"])
+    assert (await send_request(lan.wiki, X_Colla_Access_Token="for-vpn"))[0] == 401
+    lan.token_names.clear()
+    in_vpn = list_urls(lan.gateway, "127.0.0.3")["wiki"]
+    assert (await send_request(in_vpn, X_Colla_Access_Token="for-vpn"))[0] == 200
+
+
+async def test_an_own_login_has_its_own_https_name_and_can_close_http(lan: Any) -> None:
+    lan.own_login[b"wiki"] = "wiki"
+    name, other = list_app_names(GROUP)[:2]
+    for is_closed in (False, True):
+        lan.addresses[b"wiki"] = LanAddress(name, is_closed)
+        assert (await send_securely(lan.wiki, name))[0] == 200
+        old = await send_request(lan.wiki, Host=derive_app_lan_name(b"wiki"), User_Agent=str(is_closed))
+        assert old[0] == (403 if is_closed else 200)
+    assert (await send_request(lan.wiki, Host=name))[0] == 403
+    for url, host in ((lan.wiki, other), (lan.diary, name), (lan.home, name)):
+        assert (await send_securely(url, host, X_Colla_Access_Token="for-https"))[0] == 403
+
+
+@pytest.mark.parametrize(
+    ("agent", "steps"), [("iPhone; CPU", "iPhone or iPad"), ("Linux; Android 16", "Android")]
+)
+async def test_the_first_code_shows_the_devices_steps_and_no_fingerprint(
+    lan: Any, agent: str, steps: str
+) -> None:
+    status, page = await send_request(lan.home, Host=PAIRING_NAME, User_Agent=f"Mozilla/5.0 ({agent})")
+    assert status == 200 and re.findall("<details open><summary>(.*?)<", page) == [steps]
+    assert not [
+        text
+        for text in ("<form", "circle", "Set-Cookie", format_fingerprint(AUTHORITY.root)[:11])
+        if text in page
+    ]
+    async with aiohttp.request("GET", lan.home + PROFILE_PATH, headers={"Host": PAIRING_NAME}) as response:
+        (payload,) = plistlib.loads(await response.read())["PayloadContent"]
+    assert (payload["PayloadType"], payload["PayloadContent"]) == ("com.apple.security.root", AUTHORITY.root)
+
+
+async def test_connections_that_never_finish_a_handshake_end_and_free_their_slots(
+    lan: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.gateway.lan_tls.FIRST_REQUEST_TIMEOUT_S", 0.05)
+    (server,) = lan.gateway._clients.values()
+    for sent in (b"", b"\x16", b"\x16junk" * 20_000):
+        reader, writer = await asyncio.open_connection(ON_LAN, urlsplit(lan.wiki).port)
+        writer.write(sent)
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+        writer.close()
+    await eventually(lambda: not (len(server.pool) or server._connection_counts), "the slots are free")
+    lan.gateway.tls = None
+    with pytest.raises(aiohttp.ClientConnectionError):
+        await send_securely(lan.wiki)

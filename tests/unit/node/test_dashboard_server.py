@@ -71,6 +71,8 @@ WRITE_ROUTES = {
     "POST services/{name}/audience",
     "GET services/{name}/own-login",
     "POST services/{name}/own-login",
+    "GET root-certificate",
+    "POST root-certificate",
     "POST services/{name}/runs-on",
     "DELETE services/{name}",
     # Jobs
@@ -193,7 +195,16 @@ async def ask(tmp_path: Path) -> AsyncIterator[Ask]:
     dashboard = DashboardServer(mine, node).handle_request
     public = create_public_traffic(PublicGatewaySettings(), tmp_path)
     listeners = GatewayListeners(
-        nothing, nothing, print, dashboard, nothing, nothing, OriginHistory(), public, RequestCounter()
+        nothing,
+        nothing,
+        print,
+        dashboard,
+        nothing,
+        nothing,
+        OriginHistory(),
+        public,
+        RequestCounter(),
+        nothing,
     )
     await listeners.open_local(0, fixed=True)
     async with aiohttp.ClientSession() as session:

@@ -50,10 +50,12 @@ NO_TOKENS = SimpleNamespace(
     multicast=False,
     list_accessible_services=dict,
     list_own_login_apps=dict,
+    list_app_addresses=dict,
     list_lan_names=lambda only_valid: [],
     lan_name="colla-test.local",
     home_port=19_200,
 )
+NO_CERTIFICATE = SimpleNamespace(refresh=lambda: asyncio.sleep(0), error="")
 
 
 def create_listeners(resolver: Any, tunnels: Any, notify: Callable[[LocalEvent], None]) -> GatewayListeners:
@@ -69,6 +71,7 @@ def create_listeners(resolver: Any, tunnels: Any, notify: Callable[[LocalEvent],
         OriginHistory(),
         public,
         RequestCounter(),
+        NO_CERTIFICATE,
     )
 
 

@@ -81,7 +81,7 @@ def test_backups_and_phones_depend_on_nodes() -> None:
         (("loft",), "the backups of wiki would stop"),
     ]
     schedules.clear()
-    tokens.append(SimpleNamespace(state="valid"))
+    tokens.append(SimpleNamespace(state="valid", grant=SimpleNamespace(https_only=None)))
     assert [(dependency.kind, dependency.nodes) for dependency in list_dependencies(node)] == [
         ("phones", ("loft",))
     ]

@@ -17,12 +17,16 @@ from colla.gateway.interface import ANONYMOUS_CALLER, OWN_LOGIN_CALLER
 from colla.gateway.tunnel_pool import AccessLevel
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.errors import CollaError
-from colla.model.own_login import carry_own_login
+from colla.model.ids import GroupId
+from colla.model.lan import list_app_names
+from colla.model.own_login import assign_lan_addresses, carry_own_login, keeps_http_address
 from colla.model.service import (
     VOLUMES,
     AppOrigin,
     ContainerMount,
     ContainerSpec,
+    LanAddress,
+    Service,
     SettingOrigins,
     SignedSpecification,
     VolumeSpec,
@@ -279,3 +283,36 @@ async def test_an_upgrade_that_closes_the_app_says_so(monkeypatch: pytest.Monkey
     nodes = NodeChange(vault.service)
     change = await services._update_service(call, body, vault.service, settings, {}, kept, "run", nodes)
     assert "setup_unconfirmed" in [finding.code for finding in change.findings]
+
+
+def test_no_two_apps_share_a_name_for_https_and_a_new_one_displaces_none() -> None:
+    group = GroupId(bytes(32))
+    base = SignedSpecification("a", "process", owner=b"", version=1, object=b"", object_bytes=0)
+
+    def make_apps(numbers: range, **settings: Any) -> list[Service]:
+        return [Service(bytes([number]), replace(base, **settings), True, 1) for number in numbers]
+
+    old = make_apps(range(100, 140), own_login="ready")
+    before = assign_lan_addresses(group, old)
+    after = assign_lan_addresses(group, [*make_apps(range(30), own_login="setup"), *old])
+    assert after.items() >= before.items() and not any(address.is_https_only for address in before.values())
+    assert sorted(address.name for address in after.values()) == [""] * 6 + sorted(list_app_names(group))
+
+    stored = LanAddress(list_app_names(group)[0], is_https_only=True)
+    holder, rival = make_apps(range(2), own_login="ready", lan_address=stored)
+    assert assign_lan_addresses(group, [holder, *old])[holder.id] == stored
+    assert stored not in assign_lan_addresses(group, [holder, rival]).values()
+
+
+def test_a_closed_http_address_stays_closed_through_a_rollback_and_a_copy_has_its_own() -> None:
+    vault = Vault()
+    earlier = vault.service.specification
+    address = LanAddress(list_app_names(vault.owner.core.identity.group)[0], is_https_only=True)
+    vault.call(SetOwnLogin, "ready", b"marker", address)
+    current = vault.service.specification
+    assert keep_restrictions(earlier, current).lan_address == address and vault.service.min_protocol == 20
+    request = vault.group.make_create_request("copy", vault.owner, 1)
+    copied = replace(request.specification, own_login="setup", setup_marker=b"marker", lan_address=address)
+    created = vault.group.call(vault.owner, replace(request, specification=copied))
+    copy = vault.owner.core.catalog.service(created.service).specification
+    assert copy.lan_address is None and not keeps_http_address(copy)

@@ -1,1 +1,1 @@
-"""The group's DNS domains: who owns them, which gateways serve them, and when certificates are renewed."""
+"""The group's names for HTTPS: its DNS domains with their gateways, and its root certificate for LANs."""

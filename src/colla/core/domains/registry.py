@@ -31,6 +31,7 @@ from colla.core.contract.events import MembershipChanged, RecordsChanged, WriteR
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
+from colla.core.domains.lan_root import ROOT_KEY, LanRootBody
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
@@ -200,6 +201,7 @@ def register_domains(record_set: RecordSet, quotas: QuotaConfig) -> None:
         KIND_SETTINGS: DomainSettings,
         KIND_GATEWAY: GatewayBody,
         KIND_CERTIFICATE: CertificateBody,
+        ROOT_KEY.kind: LanRootBody,
     }
     record_set.register(TOPIC_DOMAINS, lambda record: None, quota=quota, body_types=body_types)
 

@@ -530,6 +530,7 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
         "audience",
         "own_login",
         "setup_marker",
+        "lan_address",
         "allowed_origins",
         "authors",
     )

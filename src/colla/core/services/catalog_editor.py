@@ -77,7 +77,7 @@ from colla.model.errors import CollaError
 from colla.model.home_directory import has_managed_home
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
-from colla.model.own_login import OWN_LOGIN, check_may_say_ready, check_may_skip_setup
+from colla.model.own_login import OWN_LOGIN, check_may_say_ready, check_may_skip_setup, make_no_login_error
 from colla.model.record import Record, RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
@@ -87,6 +87,7 @@ from colla.model.service import (
     AllowedNodes,
     Author,
     JobSpec,
+    LanAddress,
     Narrowing,
     OwnLogin,
     Service,
@@ -174,7 +175,8 @@ class CatalogEditor:
             CollaError: `bad_name`, `bad_specification`, `name_taken`, `domain_taken`, `not_owner`, `guest`,
                 `bad_replicas` or `too_many_replicas`.
         """
-        specification = msgspec.structs.replace(specification, version=1)
+        # A restored copy must not inherit the original's name on the LAN, or an address for plain HTTP.
+        specification = msgspec.structs.replace(specification, version=1, setup_marker=b"", lan_address=None)
         self._check_change(specification, author, None)
         _check_replicas(replicas)
         nonce = nonce or self.choose_id(rng, specification.owner)[1]
@@ -368,7 +370,12 @@ class CatalogEditor:
         return self._set_flag(service, AUDIENCE, audience, author)
 
     def set_own_login(
-        self, service: ServiceId, own_login: OwnLogin, marker: bytes, author: MemberId
+        self,
+        service: ServiceId,
+        own_login: OwnLogin,
+        marker: bytes,
+        address: LanAddress | None,
+        author: MemberId,
     ) -> RecordItems:
         """Return the records that say whether the app has its own login. The version stays the same.
 
@@ -382,7 +389,24 @@ class CatalogEditor:
             check_may_say_ready(existing, author)
         if (current.own_login, own_login) == ("setup", "no"):
             check_may_skip_setup(current)
-        return self._set_flag(service, OWN_LOGIN, own_login, author, setup_marker=marker)
+        address = None if own_login == "no" else address or current.lan_address
+        return self._set_flag(service, OWN_LOGIN, own_login, author, setup_marker=marker, lan_address=address)
+
+    def set_lan_address(self, service: ServiceId, address: LanAddress, author: MemberId) -> RecordItems:
+        """Return the records that open or close the address for plain HTTP of an app with its own login.
+
+        Raises:
+            CollaError: `bad_option` if it has no own login, `not_owner` if a mere administrator opens the
+                address, or an error of `modify`.
+        """
+        existing = self._require_changeable_entry(service, author).service
+        own_login = existing.specification.own_login
+        if own_login == "no":
+            raise make_no_login_error(existing.name)
+        if not address.is_https_only and author not in (existing.owner, *existing.delegates):
+            message = f"Only the owner of {existing.name} and its delegates can open its HTTP address."
+            raise CollaError("not_owner", message, f"Run `colla inspect {existing.name}` to see whom to ask.")
+        return self._set_flag(service, OWN_LOGIN, own_login, author, lan_address=address)
 
     def accept_hosts(
         self, service: ServiceId, hosts: tuple[str, ...], author: MemberId, *, restart: bool

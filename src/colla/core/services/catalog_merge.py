@@ -100,6 +100,7 @@ _OUTSIDE_RELEASE = (
     "audience",
     "own_login",
     "setup_marker",
+    "lan_address",
     "name",
     "domains",
     "volume",

@@ -49,6 +49,7 @@ from colla.model.service import (
     AllowedNodes,
     Author,
     JobSpec,
+    LanAddress,
     Narrowing,
     OwnLogin,
     SecretText,
@@ -163,11 +164,15 @@ class SetAudience(WriteRequest, frozen=True):
 
 
 class SetOwnLogin(WriteRequest, frozen=True):
-    """A request to set `own_login` and `setup_marker` in a specification. Response: `ServiceWritten`."""
+    """A request to set `own_login`, `setup_marker` and any `lan_address`. Response: `ServiceWritten`.
+
+    Without `own_login`, only the address changes.
+    """
 
     service: ServiceId
-    own_login: OwnLogin
+    own_login: OwnLogin | None
     setup_marker: bytes = b""
+    lan_address: LanAddress | None = None
 
 
 class SetAcceptedHosts(WriteRequest, frozen=True):
@@ -462,8 +467,10 @@ class ServiceRequests:
                 return self._set_consistency(request, me, now)
             case SetAudience(audience=audience):
                 return self._editor.set_audience(service, audience, me)
-            case SetOwnLogin(own_login=own_login, setup_marker=marker):
-                return self._editor.set_own_login(service, own_login, marker, me)
+            case SetOwnLogin(own_login=own_login, setup_marker=marker, lan_address=address):
+                if own_login is not None:
+                    return self._editor.set_own_login(service, own_login, marker, address, me)
+                return self._editor.set_lan_address(service, address, me) if address else []
             case SetAcceptedHosts():
                 return self._accept_hosts(request, me)
             case SetJob(name=name, job=job):

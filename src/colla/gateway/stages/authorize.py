@@ -77,6 +77,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
         has_reusable_origin: Whether the origin may have served another service before (`browser_state`).
         closes_connection: Whether the client is told not to reuse its connection.
         cookie: A Set-Cookie value to add to the response, or "".
+        extra_headers: Other headers to add to it.
     """
 
     located: ResolvedService
@@ -89,6 +90,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
     has_reusable_origin: bool
     closes_connection: bool = False
     cookie: str = ""
+    extra_headers: tuple[tuple[str, str], ...] = ()
 
 
 AccessGrant = MemberGrant | AnonymousGrant | TokenGrant

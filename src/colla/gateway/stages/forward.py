@@ -265,15 +265,17 @@ async def _build_upstream_request(
         replayable=upload is None and _is_replayable(request),
         upgrade=upgrade,
         caller=destination.caller,
-        rewriter=_make_rewriter(request, host, base_url) if base_url else None,
+        rewriter=_make_rewriter(incoming, base_url) if base_url else None,
     )
 
 
-def _make_rewriter(request: web.BaseRequest, host: str, base_url: str) -> UrlRewriter | None:
+def _make_rewriter(incoming: IncomingRequest, base_url: str) -> UrlRewriter | None:
+    host = incoming.host
     if base_url.endswith(f"://{host}"):
         return UrlRewriter(base_url, base_url) if base_url.startswith("https:") else None
     # Any client may claim a scheme, because that affects only its own response.
-    scheme = "https" if request.headers.get("X-Forwarded-Proto") == "https" else "http"
+    claims_https = incoming.request.headers.get("X-Forwarded-Proto") == "https"
+    scheme = "https" if claims_https else incoming.visitor.scheme
     return UrlRewriter(base_url, f"{scheme}://{host.strip()}")
 
 

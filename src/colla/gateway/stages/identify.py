@@ -82,6 +82,9 @@ def identify_request(request: web.BaseRequest, listener: ListenerConfig) -> Inco
     host = hosts[0]
     host_name, host_port = split_host(host) or ("", "")
     visitor = find_visitor(request, listener.proxies)
+    # aiohttp's `secure` would believe the scheme of an absolute target.
+    if request.get_extra_info("sslcontext") is not None:
+        visitor = visitor._replace(scheme="https")
     return IncomingRequest(request, listener, target, host, host_name, host_port, host_route, visitor)
 
 

@@ -193,6 +193,7 @@ class RequestRouter:
         )
         if isinstance(headers, web.Response):
             return headers
+        headers = [*headers, *grant.extra_headers]
         if grant.cookie:
             headers = [*headers, ("Set-Cookie", grant.cookie)]
         if grant.closes_connection:

@@ -50,7 +50,7 @@ from colla.model.service_settings import (
 from colla.node.api.audience import ANY, follow_audience, format_audience, format_runs_on
 from colla.node.api.routes import ApiContext
 
-_NOT_REQUESTED = ("owner", "version", "setup_marker", "signatures", "authors")
+_NOT_REQUESTED = ("owner", "version", "setup_marker", "lan_address", "signatures", "authors")
 """The fields of a specification that no request sets, and that a deploy takes from the current one."""
 
 

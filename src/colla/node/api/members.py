@@ -61,7 +61,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
-from colla.model.own_login import warn_about_setup
+from colla.model.own_login import warn_about_http_address, warn_about_setup
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.alerts.subscriptions import list_alert_warnings
@@ -223,6 +223,12 @@ def _check_own_services(core: Core) -> list[Finding]:
         if service.owner == core.membership.owner_of(core.identity.node):
             if service.active and service.specification.own_login == "setup":
                 warnings.append(warn_about_setup(name))
+            if (
+                service.active
+                and service.specification.own_login == "ready"
+                and not service.specification.lan_address
+            ):
+                warnings.append(warn_about_http_address(name))
             if not service.trashed_ms and (exposure := find_exposure(core, service)):
                 warnings.append(exposure)
             # Only the node that runs a replica can detect writes outside its volume.

@@ -5,19 +5,32 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
+from msgspec.structs import replace
+
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
 from colla.core.node import Core
 from colla.core.services.requests import SetOwnLogin
 from colla.model import finding_kinds as kinds
 from colla.model.contribution import LAN_ADDRESS
+from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
-from colla.model.lan import derive_app_lan_url
-from colla.model.own_login import check_may_say_ready, check_may_skip_setup, find_own_login_obstacle
-from colla.model.service import SETUP_MARKER_BYTES, Service
+from colla.model.lan import APP_NAMES, derive_app_lan_url, format_app_https_url
+from colla.model.own_login import (
+    assign_lan_addresses,
+    check_may_say_ready,
+    check_may_skip_setup,
+    find_own_login_obstacle,
+    keeps_http_address,
+    make_no_login_error,
+    warn_about_http_address,
+)
+from colla.model.service import SETUP_MARKER_BYTES, LanAddress, Service
 from colla.model.text import ELSEWHERE
+from colla.node.api.old_nodes import check_old_nodes, warn_about_old_nodes
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.volumes import check_served_copy, fetch_volume_status
 from colla.node.ingress.lan_offers import LanOfferState
+from colla.node.ingress.lan_root import create_missing_root, describe_root
 from colla.node.ingress.token_lookup import list_service_hosts
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
@@ -31,6 +44,7 @@ OBSTACLES: Final[dict[LanOfferState, str]] = {
     "no_lan": "does not listen on a home network",
     "port_taken": "cannot open the app's port",
     "no_name": "cannot answer for the name, because multicast DNS is off or blocked",
+    "no_https": "has no certificate, which needs colla 0.3, a member as its owner and the root's key",
     "no_answer": "did not respond",
     "unknown": "gives a reason that this version of colla does not know",
 }
@@ -46,20 +60,65 @@ async def _get_own_login(call: ApiCall[None]) -> OwnLoginInfo:
 
 @routes.post(
     "services/{name}/own-login",
-    *("bad_option", "not_found", "not_owner", "no_effect", "not_ready", "unreachable", *WRITE_ERRORS),
+    *(
+        "bad_option",
+        "not_found",
+        "not_owner",
+        "no_effect",
+        "not_ready",
+        "unreachable",
+        "old_nodes",
+        *WRITE_ERRORS,
+    ),
     dashboard="write",
 )
 async def _set_own_login(call: ApiCall[OwnLoginRequest]) -> OwnLoginInfo:
-    """Say whether an app has its own login, and whether its set-up is done."""
+    """Say whether an app has its own login, whether its set-up is done, and whether plain HTTP is open."""
     service = call.resolve_service()
     own_login = call.body.own_login
+    if own_login is None and call.body.http_address is None:
+        raise CollaError("bad_option", "The request changes nothing.", "Set `own_login` or `http_address`.")
+    address = _choose_address(call, service)
     marker = b""
     if own_login == "ready" and service.specification.volume:
         marker = await _mark_served_copy(call, service)
     elif own_login == "no" and await check_served_copy(call, service):
         check_may_skip_setup(service.specification)
-    await call.submit(SetOwnLogin(service.id, own_login, marker))
+    await call.submit(SetOwnLogin(service.id, own_login, marker, address))
+    if address is not None:
+        await create_missing_root(call.core, call.node.core_client)
     return await _describe_own_login(call, call.resolve_service())
+
+
+def _choose_address(call: ApiCall[OwnLoginRequest], service: Service) -> LanAddress | None:
+    """Return the address that the request gives the app, or None if it changes none. Raises `CollaError`."""
+    core = call.core
+    body = call.body
+    if body.http_address is None and (body.own_login != "ready" or keeps_http_address(service.specification)):
+        return None
+    own_login = body.own_login or service.specification.own_login
+    if own_login == "no":
+        raise make_no_login_error(service.name)
+    # Until it is open, an app must not take a name that an open one uses.
+    is_new = service.specification.own_login == "no"
+    app = (
+        replace(service, specification=replace(service.specification, own_login="setup"))
+        if is_new
+        else service
+    )
+    others = [other for other in core.catalog.services() if other.id != service.id]
+    name = assign_lan_addresses(core.identity.group, [*others, app])[service.id].name
+    address = LanAddress(name, is_https_only=body.http_address != "open")
+    keep_http = f"first run `colla service set {service.name} --http-address open`"
+    if address.is_https_only and not name:
+        text = f"The group's root has names for {APP_NAMES} apps with their own login, and all are in use."
+        raise CollaError("bad_option", text, f"Purge one of those apps. To do without HTTPS, {keep_http}.")
+    try:
+        check_old_nodes(core.context, service, replace(service.specification, lan_address=address))
+    except CollaError as error:
+        hint = f"Upgrade colla there. To allow plain HTTP until then, {keep_http}."
+        raise CollaError(error.code, error.message, hint) from None
+    return address
 
 
 async def _mark_served_copy(call: ApiCall[OwnLoginRequest], service: Service) -> bytes:
@@ -88,11 +147,9 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
     name = core.display_name(service)
     if specification.own_login == "no":
         return OwnLoginInfo(name, "no")
-    text = (
-        f"At its address in the home network, passwords for {name} travel unencrypted. A device on any "
-        "Wi-Fi that a client joins can answer for that address, and ask the client for its password."
-    )
-    findings = [warn_about_service(name, kinds.PASSWORD_UNENCRYPTED, text)]
+    address = assign_lan_addresses(core.identity.group, core.catalog.services())[service.id]
+    findings = [] if address.is_https_only else [warn_about_http_address(name)]
+    findings += warn_about_old_nodes(core.context, service.id)
     gateways: tuple[str, ...] = ()
     own_login = specification.own_login
     if closed := await check_served_copy(call, service):
@@ -110,19 +167,16 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
     urls, obstacles = _check_domains(core, service)
     findings += obstacles
     needs = read_known_apps().get(service.origins.app.name) if service.origins.app else None
-    if needs and needs.https == "required":
-        text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
-        also = "" if specification.public else ", and install it again with --public"
-        hint = "" if urls or obstacles else f"Give it a name in a domain{also}."
-        findings.append(warn_about_service(name, kinds.CLIENTS_NEED_HTTPS, text, hint=hint))
     return OwnLoginInfo(
         name,
         own_login,
-        lan_url=derive_app_lan_url(service.id),
+        lan_url=format_app_https_url(address.name, service.id) if address.name else "",
         lan_gateways=gateways,
         https_urls=tuple(urls),
         clients=needs.clients if needs else "",
         findings=tuple(findings),
+        http_url="" if address.is_https_only else derive_app_lan_url(service.id),
+        root=describe_root(core),
     )
 
 
@@ -150,7 +204,8 @@ def _check_domains(core: Core, service: Service) -> tuple[list[str], list[Findin
 
 def _warn_about_gateways(name: str, states: list[tuple[str, LanOfferState]]) -> Finding:
     reasons = "; ".join(f"{node} {OBSTACLES[state]}" for node, state in states)
-    text = f"No computer offers {name} in a home network: {reasons or 'none that is online is a gateway'}."
+    reasons = reasons or "none that is online is a gateway"
+    text = f"No computer offers {name} over HTTPS in a home network: {reasons}."
     hint = (
         f"To add a gateway, run `colla node contribute --gateway {LAN_ADDRESS}:8642`{ELSEWHERE}on a computer "
         "that is usually on, and whose owner may use the app."

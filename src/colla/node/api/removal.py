@@ -33,6 +33,7 @@ from colla.node.api.recovery import describe_ended_file, warn_about_removed_file
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.departure.losses import LossFinder
+from colla.node.ingress.lan_root import warn_about_kept_key
 from colla.node.runner import now
 
 SERVICE_CHANGE_KINDS = (
@@ -154,6 +155,7 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
         findings = (*_warn_about_phones(core, scope), *warn_about_removed_files(core, scope))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
+    findings = (*findings, *warn_about_kept_key(core, scope.nodes))
     finder = LossFinder(call.node, scope.nodes, scope.members)
     losses = await finder.list_all()
     if not is_retired:

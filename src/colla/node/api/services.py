@@ -877,7 +877,7 @@ def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
     """Raise `CollaError` (`busy`) if a deploy that has read `existing` would undo a later restriction."""
     before = existing.specification
     latest = (call.core.catalog.service(existing.id) or existing).specification
-    paths = (AUDIENCE, "runs_on", "own_login", "setup_marker")
+    paths = (AUDIENCE, "runs_on", "own_login", "setup_marker", "lan_address")
     if any(getattr(latest, path) != getattr(before, path) for path in paths):
         text = f"The audience, login or allowed nodes of {existing.name} were changed during the deploy."
         raise CollaError("busy", text, "Deploy again.")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Sequence
 
@@ -14,9 +13,8 @@ from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, Subject, warn_about_service
 from colla.model.ids import MemberId
 from colla.model.service import Service
+from colla.node.api.token_limits import format_token_arguments
 from colla.node.runner import now
-
-_ACCESS_OPTIONS = {"none": "--remove", "read": "--read", "write": "--write"}
 
 
 def list_succession_warnings(core: Core) -> list[Finding]:
@@ -101,7 +99,12 @@ def list_lost_devices(core: Core) -> list[Finding]:
             f"The device {token.grant.name} has lost its access, because its token was from "
             f"{core.member_name(token.member)}, who has left."
         )
-        fix = Fix("replace_token", value=_format_token_arguments(core, token))
+        fix = Fix(
+            "replace_token",
+            value=format_token_arguments(
+                core, token.grant.name, core.members.token_adoption.find_scope(token)
+            ),
+        )
         subject = Subject(token.id, token.grant.name, tuple(receivers))
         warnings.append(
             Finding("warning", kinds.DEVICE_LOST_ACCESS.code, text, fixes=(fix,), subject=subject)
@@ -154,20 +157,3 @@ def _list_receivers(services: Sequence[Service], giver: MemberId) -> list[Member
     receivers = [service.owner for service in services if service.former_owner == giver]
     receivers += [service.offered_to for service in services if service.owner == giver and service.offered_to]
     return list(dict.fromkeys(receivers))
-
-
-def _format_token_arguments(core: Core, token: AccessToken) -> str:
-    """Return the arguments of `colla token create` for a token with the same name and access."""
-    name = token.grant.name
-    # The issuer chose the name, which must neither end the command nor become an option.
-    if "`" in name or name.startswith("-"):
-        name = "NAME"
-    scope = core.members.token_adoption.find_scope(token)
-    arguments = []
-    for entry in scope.entries:
-        if service := core.catalog.service(entry.service):
-            arguments += [_ACCESS_OPTIONS[entry.access], core.display_name(service)]
-    if scope.others == "none":
-        # Without any service, the new token would open all of them.
-        return shlex.join([name, *(arguments or ["SERVICE"])])
-    return shlex.join([name, "--all", *(["--read-only"] if scope.others == "read" else []), *arguments])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from colla.project.starter_apps import read_recipes
 
 LIMITS_PROTOCOL = 20
 """The first protocol that knows read-only, narrowed and adopted tokens."""
+_ACCESS_OPTIONS = {"none": "--remove", "read": "--read", "write": "--write"}
 
 
 def build_scope(call: ApiContext, request: TokenCreateRequest) -> TokenScope:
@@ -187,3 +189,18 @@ def _warn_about_old_nodes(core: Core, tokens: Sequence[AccessToken]) -> list[Fin
     hint = "Until it is upgraded, such a node refuses it, as a gateway and for the apps that it runs."
     fixes = tuple(Fix("upgrade_node", node=name) for name in old)
     return [Finding("warning", kinds.INCOMPATIBLE_VERSION.code, text, hint, fixes)]
+
+
+def format_token_arguments(core: Core, name: str, scope: TokenScope) -> str:
+    """Return the arguments of `colla token create` for a token with this name and access."""
+    # The issuer chose the name, which must neither end the command nor become an option.
+    if "`" in name or name.startswith("-"):
+        name = "NAME"
+    arguments = []
+    for entry in scope.entries:
+        if service := core.catalog.service(entry.service):
+            arguments += [_ACCESS_OPTIONS[entry.access], core.display_name(service)]
+    if scope.others == "none":
+        # Without any service, the new token would open all of them.
+        return shlex.join([name, *(arguments or ["SERVICE"])])
+    return shlex.join([name, "--all", *(["--read-only"] if scope.others == "read" else []), *arguments])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Iterator
 
@@ -30,20 +31,41 @@ from colla.core.members.access_tokens import (
 from colla.core.members.token_adoption import AdoptAccessTokens
 from colla.core.node import Core
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model import finding_kinds as kinds
 from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import require_domain
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
-from colla.node.api.token_limits import build_scope, change_scope, warn_about_limits, warn_about_readers
-from colla.node.ingress.lan_gateway import build_lan_links
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.token_limits import (
+    build_scope,
+    change_scope,
+    format_token_arguments,
+    warn_about_limits,
+    warn_about_readers,
+)
+from colla.node.ingress.lan_gateway import (
+    NO_HTTPS_WARNING,
+    build_https_link,
+    build_unencrypted_links,
+    build_vpn_links,
+)
+from colla.node.ingress.lan_root import (
+    create_missing_root,
+    describe_root,
+    list_https_gateways,
+    list_root_warnings,
+)
 from colla.node.ingress.single_sign_on import describe_token_user
 from colla.node.ingress.token_lookup import find_exposure
 from colla.node.runner import now
+from colla.ticks import sleep_until_tick
 
 ID_CHARS_MIN = 6
+ROOT_WAIT_S = 10.0
+ROOT_POLL_S = 0.25
 
 routes = RouteTable()
 
@@ -74,6 +96,8 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
     body = call.body
     domain = _resolve_operator_domain(call)
     operated = domain.name if domain else ""
+    if domain is None and not body.unencrypted:
+        await create_missing_root(call.core, call.node.core_client)
     await call.submit(
         CreateAccessToken(
             key,
@@ -85,12 +109,19 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
             body.dashboard,
             https_key.public,
             scope=scope,
+            https_only=not body.unencrypted,
         )
     )
     gateways = call.node.gateway
     links = [replace(link, password=password) for link in gateways.access_tokens.build_https_links(password)]
     if domain is None:
-        links += await build_lan_links(call.core, gateways.access_tokens, gateways.lan_gateway, lan_password)
+        if body.unencrypted:
+            links += await build_unencrypted_links(
+                call.core, gateways.access_tokens, gateways.lan_gateway, lan_password
+            )
+        else:
+            links += await _build_root_links(call, password, has_domain=bool(links))
+        links += build_vpn_links(gateways.access_tokens, gateways.lan_gateway, lan_password)
     else:
         # Any other gateway that saw this password could act as the member.
         link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
@@ -99,9 +130,33 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
     token = _describe_token(call.core, created)
     findings = warn_about_limits(call.core, [created])
     if not links:
-        return TokenCreateResponse(token, password if token.dashboard else lan_password, "", {}, (), findings)
+        return TokenCreateResponse(
+            token, lan_password if body.unencrypted else password, "", {}, (), findings
+        )
     best = min(links, key=_rank_link)
-    return TokenCreateResponse(token, best.password, best.link, best.addresses, tuple(links), findings)
+    root = describe_root(call.core) if any(link.needs_root for link in links) else None
+    return TokenCreateResponse(token, best.password, best.link, best.addresses, tuple(links), findings, root)
+
+
+async def _build_root_links(call: ApiContext, password: str, *, has_domain: bool) -> list[AccessLink]:
+    """Return the link for HTTPS on a LAN, unless there is no root, or only a domain works here."""
+    deadline_s = now().boot_s + ROOT_WAIT_S
+    # For a guest, a member's gateway makes the root when it sees the token.
+    while not call.core.lan_root.find() and list_https_gateways(call.core) and now().boot_s < deadline_s:
+        await sleep_until_tick(ROOT_POLL_S)
+    if call.core.lan_root.find() is None:
+        return []
+    gateways = call.node.gateway
+    link = await build_https_link(call.core, gateways.access_tokens, gateways.lan_gateway, password)
+    if link is None or (has_domain and NO_HTTPS_WARNING in link.findings):
+        return []
+    if not has_domain and (domains := call.core.domains.list_all()):
+        text = f"At {domains[0].name}, a phone installs nothing, but none of these apps has a name there."
+        advice = Finding(
+            "warning", kinds.DOMAIN_NOT_USED.code, text, fixes=(Fix("add_host", domain=domains[0].name),)
+        )
+        link = replace(link, findings=(advice, *link.findings))
+    return [link]
 
 
 def _rank_link(link: AccessLink) -> tuple[bool, bool, int]:
@@ -113,6 +168,9 @@ def _rank_link(link: AccessLink) -> tuple[bool, bool, int]:
 def _resolve_operator_domain(call: ApiCall[TokenCreateRequest]) -> GroupDomain | None:
     if not call.body.operator_domain:
         return None
+    if call.body.unencrypted:
+        text = "A token that may make changes in the dashboard works only at its domain."
+        raise CollaError("bad_token", text, "Leave out --unencrypted.")
     domain = require_domain(call.core, call.body.operator_domain)
     if exposure := find_exposure(call.core, domain, call.core.context.require_member()):
         reason = exposure.describe(call.core)
@@ -189,11 +247,42 @@ def _describe_change(core: Core, before: list[AccessToken], durable_nodes: int) 
 
 
 def list_token_warnings(core: Core) -> list[Finding]:
-    """Return a warning for each access token of the local member that expires soon or is suspended."""
+    """Return the warnings about the local member's access tokens, and about the group's root certificate."""
     me = core.membership.owner_of(core.identity.node)
-    return [
-        warning for token, warning in core.members.access_tokens.list_warnings(now()) if token.member == me
+    tokens = core.members.access_tokens
+    warnings: list[Finding] = [
+        warning for token, warning in tokens.list_warnings(now()) if token.member == me
     ]
+    # The LAN password of an operator's token has never been shown.
+    old = [
+        token
+        for token in tokens.list_all(now())
+        if (token.member, token.state, token.grant.https_only) == (me, "valid", None)
+        and not token.grant.operator_domain
+    ]
+    if old:
+        warnings.append(_ask_to_replace(core, old))
+    return [*warnings, *list_root_warnings(core)]
+
+
+def _ask_to_replace(core: Core, tokens: list[AccessToken]) -> Finding:
+    """Return the warning about a member's tokens from colla 0.2, with the commands that replace the first."""
+    first = tokens[0]
+    arguments = format_token_arguments(core, first.grant.name, first.scope)
+    if first.grant.personal:
+        arguments += " --dashboard" if first.opens_dashboard else " --personal"
+    if not first.grant.sliding:
+        arguments += f" --expires {math.ceil((first.expires_s - now().wall_s) / 3600)}h"
+    names = ", ".join(token.grant.name for token in tokens)
+    return Finding(
+        "warning",
+        kinds.TOKEN_UNENCRYPTED.code,
+        f"These access tokens are unencrypted, so any Wi-Fi can steal them: {names}.",
+        f"Replace each one. For the first, run `colla token revoke {first.id.hex()[:16]}` and "
+        f"`colla token create {arguments}`, and scan the new codes.",
+        subject=Subject(first.member, members=(first.member,)),
+        level=len(tokens),
+    )
 
 
 def _find_token(core: Core, text: str) -> AccessToken:
@@ -240,6 +329,7 @@ def _describe_token(core: Core, token: AccessToken) -> AccessTokenInfo:
         others=token.scope.others,
         access=access,
         adopted_from="" if token.issuer == token.member else core.member_name(token.issuer),
+        unencrypted=not (token.grant.https_only or token.grant.operator_domain),
     )
 
 

@@ -10,6 +10,7 @@ from colla.model.contribution import LAN_ADDRESS
 from colla.model.findings import Fix
 from colla.node.alerts.subscriptions import describe_subscription
 from colla.node.departure.interface import DepartingNode
+from colla.node.ingress.lan_root import list_certified_gateways
 from colla.node.monitoring.connectivity import format_names
 from colla.node.runner import now
 
@@ -18,9 +19,11 @@ def list_dependencies(node: DepartingNode) -> tuple[NodeDependency, ...]:
     """Return the nodes on which the local member's alerts and backups depend, and the phones on a LAN."""
     core = node.core
     found = [*_find_alert_dependency(core), *_list_backup_dependencies(node)]
-    if any(token.state == "valid" for token in core.members.access_tokens.list_all(now())):
+    if tokens := [token for token in core.members.access_tokens.list_all(now()) if token.state == "valid"]:
+        needs_https = any(token.grant.https_only for token in tokens)
+        nodes = list_certified_gateways(core) if needs_https else core.presence.present()
         sites: dict[str, list[str]] = {}
-        for entry in filter(None, map(core.presence.entry, core.presence.present())):
+        for entry in filter(None, map(core.presence.entry, nodes)):
             contribution = entry.announcement.contribution
             if contribution.gateway.startswith(f"{LAN_ADDRESS}:"):
                 name = core.node_name(entry.node)

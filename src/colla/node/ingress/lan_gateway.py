@@ -6,6 +6,7 @@ answer for the names of the group and its tokens (`lan_name`), and any one works
 Invariants:
 - A gateway that lacks one of the group's ports answers for those names only while no other one does.
 - It answers for the name of an app with its own login only while it serves that app.
+- It answers for a name for HTTPS only while it has a certificate.
 """
 
 from __future__ import annotations
@@ -14,20 +15,24 @@ import asyncio
 import random
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from colla.api.tokens import AccessLink
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.gateway.lan import LanGateway
 from colla.gateway.lan_sign_in import format_origin, list_service_urls
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.gateway.token_auth import TokenHolder
 from colla.model import finding_kinds as kinds
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
-from colla.model.ids import GroupId, ServiceId
+from colla.model.ids import GroupId, NodeId, ServiceId
 from colla.model.lan import derive_app_lan_name, derive_lan_name
 from colla.model.text import ELSEWHERE
 from colla.node.ingress.lan_name import LanNameResponder, look_up_lan_name
+from colla.node.ingress.lan_root import GatewayCertificate, list_certified_gateways
 from colla.node.ingress.token_lookup import NodeAccessTokens
 from colla.node.links.addresses import host_names, list_lan_ips, local_ips
 from colla.tasks import BackgroundTasks
@@ -38,6 +43,14 @@ NO_NAME_WARNING = Finding(
     kinds.NO_LAN_NAME.code,
     "No node answers for the group's name on this LAN, because multicast DNS is off or blocked. The link "
     "therefore works only while this node is on and keeps its address.",
+)
+
+NO_HTTPS_WARNING = Finding(
+    "warning",
+    kinds.NO_LAN_NAME.code,
+    "No gateway answers for the group's https name on this LAN, so the link does not work here yet.",
+    "It needs a member's LAN gateway with colla 0.3 or later and multicast DNS. Where there is none, create "
+    "the token with --unencrypted.",
 )
 
 
@@ -51,12 +64,14 @@ class LanGatewayManager:
         self,
         gateway: LanGateway,
         access_tokens: NodeAccessTokens,
+        certificate: GatewayCertificate,
         notify: Callable[[LocalEvent], None],
         vpn_addresses: tuple[str, ...] = (),
     ) -> None:
         self.gateway = gateway
         self._vpn_addresses = vpn_addresses
         self._access_tokens = access_tokens
+        self._certificate = certificate
         self._notify = notify
         self._tasks = BackgroundTasks()
         self._refresh_lock = asyncio.Lock()
@@ -88,6 +103,9 @@ class LanGatewayManager:
         if self._last_error:
             fixes = (Fix("change_gateway_port"),)
             findings.append(Finding("warning", kinds.LAN_GATEWAY_FAILED.code, self._last_error, fixes=fixes))
+        if self._certificate.error:
+            hint = "It tries again every few seconds."
+            findings.append(Finding("warning", kinds.LAN_GATEWAY_FAILED.code, self._certificate.error, hint))
         return findings
 
     async def open(self, *, may_open_later: bool = False) -> None:
@@ -116,7 +134,7 @@ class LanGatewayManager:
             )
 
     async def refresh(self) -> None:
-        """Bring the ports and the answers for the name up to date."""
+        """Bring the ports, the certificate and the answers for the names up to date."""
         async with self._refresh_lock:
             try:
                 await self.gateway.reconcile(*self._list_ips())
@@ -127,6 +145,7 @@ class LanGatewayManager:
                 self._last_error = text
             else:
                 self._last_error = ""
+            self.gateway.tls = await self._certificate.refresh()
             await self._update_answers()
 
     async def _update_answers(self) -> None:
@@ -134,9 +153,14 @@ class LanGatewayManager:
         await self._responder.answer_with(await self._choose_answer())
         opened = self.gateway.ports.list_open(self.lan_ip) if tokens.multicast else {}
         apps = [service for service in tokens.list_own_login_apps() if service in opened]
-        app_names = [derive_app_lan_name(service) for service in apps]
+        addresses = tokens.list_app_addresses()
+        app_names = [derive_app_lan_name(app) for app in apps if not addresses[app].is_https_only]
         # An ended token's name leads to a page that says what to do.
-        self._responder.set_unlisted_names([*tokens.list_lan_names(only_valid=False), *app_names])
+        names = tokens.list_lan_names(only_valid=False)
+        if self.gateway.tls is not None:
+            app_names += [addresses[app].name for app in apps if addresses[app].name]
+            names += [tokens.https_name, tokens.pairing_name]
+        self._responder.set_unlisted_names([*names, *app_names])
         await self._app_responder.answer_with(self.lan_ip if apps and not self.answers_name else "")
         self._app_responder.set_unlisted_names(app_names)
         self.offered_apps = apps if self.answers_name or self._app_responder.ip else []
@@ -144,7 +168,9 @@ class LanGatewayManager:
     async def _choose_answer(self) -> str:
         ip = self.lan_ip if self._access_tokens.multicast else ""
         if ip and self.gateway.problems:
-            responders = await look_up_lan_name(self._access_tokens.lan_name, ip)
+            # A gateway without a certificate cannot stand in for this one.
+            name = self._access_tokens.https_name if self.gateway.tls else self._access_tokens.lan_name
+            responders = await look_up_lan_name(name, ip)
             if any(other != ip for other in responders):
                 return ""
         return ip
@@ -163,10 +189,57 @@ class LanGatewayManager:
             await asyncio.sleep(REFRESH_S * random.uniform(0.5, 1.5))
 
 
-async def build_lan_links(
+async def build_https_link(
+    core: Core, tokens: NodeAccessTokens, manager: LanGatewayManager | None, password: str
+) -> AccessLink | None:
+    """Return how a device with the group's root uses a token's HTTPS password on a LAN, or None if invalid.
+
+    The link is the same in every home. Its findings are about this one, which takes about a second to ask.
+    """
+    if manager is not None:
+        await manager.refresh()
+    own_ip = manager.lan_ip if manager else ""
+    others = await _find_other_gateways(core, tokens, own_ip)
+    if (holder := tokens.find_holder(password)) is None:
+        return None
+    # Another gateway may need a few more seconds to answer for the name of a new root.
+    answering = [node for node in list_certified_gateways(core) if node in others.values()]
+    is_able = manager is not None and manager.gateway.tls is not None and bool(own_ip and tokens.multicast)
+    findings = manager.list_findings() if manager else []
+    # A gateway that lacks a port is silent while another answers, but would still take over.
+    if is_able and manager is not None and (manager.answers_name or answering):
+        answering.append(core.identity.node)
+    if not answering:
+        findings.append(NO_HTTPS_WARNING)
+    elif len(answering) == 1:
+        findings.append(_warn_about_single_gateway(core.node_name(answering[0])))
+    link = f"{format_origin(tokens.https_name, tokens.home_port, 'https')}{TOKEN_PATH}#{password}"
+    urls = list_service_urls(tokens.list_accessible_services(), holder, tokens.https_name, "https")
+    return AccessLink("lan", link, urls, tuple(findings), password, needs_root=True)
+
+
+def build_vpn_links(
+    tokens: NodeAccessTokens, manager: LanGatewayManager | None, password: str
+) -> list[AccessLink]:
+    """Return how a device uses a token's LAN password in each VPN of this node's gateway, if it has one."""
+    if manager is None or (holder := tokens.find_holder(password)) is None:
+        return []
+    port = manager.gateway.config.port
+    return [_build_link(tokens, holder, "vpn", ip, port, password) for ip in manager.gateway.ports.vpn_ips]
+
+
+def _build_link(
+    tokens: NodeAccessTokens, holder: TokenHolder, network: str, host: str, port: int, password: str
+) -> AccessLink:
+    link = f"{format_origin(host, port)}{TOKEN_PATH}#{password}"
+    urls = list_service_urls(tokens.list_accessible_services(), holder, host)
+    return AccessLink(network, link, urls, password=password)
+
+
+async def build_unencrypted_links(
     core: Core, tokens: NodeAccessTokens, manager: LanGatewayManager | None, password: str
 ) -> list[AccessLink]:
-    """Return how a device uses a token's LAN password: by the token's name, by an address, and in each VPN.
+    """Return how a device uses a token's LAN password over plain HTTP: by its name, and by an address.
 
     This asks the LAN which gateways answer, so it takes about a second. The result is empty if the token is
     invalid, or if neither this node nor another one on its LAN is a gateway.
@@ -181,16 +254,14 @@ async def build_lan_links(
     holder = tokens.find_holder(password)
     if holder is None:
         return []
-    names = tokens.list_accessible_services()
 
     def build(network: str, host: str, port: int, *findings: Finding) -> AccessLink:
-        link = f"{format_origin(host, port)}{TOKEN_PATH}#{password}"
-        return AccessLink(network, link, list_service_urls(names, holder, host), findings, password)
+        return replace(_build_link(tokens, holder, network, host, port, password), findings=findings)
 
     problems = manager.list_findings() if manager else []
     findings = list(problems)
     own_port = manager.gateway.config.port if manager else 0
-    answering = list(others.values())
+    answering = list(map(core.node_name, others.values()))
     if manager is not None and manager.answers_name:
         answering.append(core.node_name(core.identity.node))
     links = []
@@ -205,18 +276,18 @@ async def build_lan_links(
             links.append(build("lan_address", own_ip, own_port))
     elif own_ip:
         links.append(build("lan", own_ip, own_port, *findings, NO_NAME_WARNING))
-    return links + [build("vpn", ip, own_port) for ip in (manager.gateway.ports.vpn_ips if manager else ())]
+    return links
 
 
-async def _find_other_gateways(core: Core, tokens: NodeAccessTokens, own_ip: str) -> dict[str, str]:
-    """Return the name of each other online node that answers for the group's name here, by its address."""
+async def _find_other_gateways(core: Core, tokens: NodeAccessTokens, own_ip: str) -> dict[str, NodeId]:
+    """Return each other online node that answers for the group's name here, by its address."""
     ips = [own_ip] if own_ip else list_lan_ips()
     if not (ips and tokens.multicast and core.context.online_peers()):
         return {}
     responders = await look_up_lan_name(tokens.lan_name, ips[0])
     # Any device can answer, so only the announced addresses of the group's gateways count.
     return {
-        ip: core.node_name(node)
+        ip: node
         for node in core.context.online_peers()
         if (entry := core.presence.entry(node)) and entry.announcement.contribution.gateway
         for ip in host_names(entry.announcement.addresses)

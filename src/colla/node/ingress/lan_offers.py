@@ -25,7 +25,7 @@ TIMEOUT_S: Final = 5.0
 
 LanOfferState = Literal[
     "offered", "not_ready", "outside_audience", "often_off", "no_lan", "port_taken", "no_name", "no_answer",
-    "unknown",
+    "unknown", "no_https",
 ]  # fmt: skip
 
 
@@ -36,9 +36,14 @@ class LanOfferQuery(msgspec.Struct, frozen=True):
 
 
 class LanOffer(msgspec.Struct, frozen=True):
-    """Whether a gateway serves an app at the app's LAN name, or else why not."""
+    """Whether a gateway serves an app at the app's LAN name, or else why not.
+
+    Attributes:
+        has_https: Whether it has a certificate. Without one, it serves at most the address for plain HTTP.
+    """
 
     state: Annotated[LanOfferState, fallback("unknown")]
+    has_https: bool = False
 
 
 READ_LAN_OFFER: Final = RpcMethod("lan-offer", LanOfferQuery, LanOffer, concurrent_max=16)
@@ -56,7 +61,7 @@ class LanOffers:
         rpc.register(READ_LAN_OFFER, self._answer, authorize=rpc.require_member)
 
     async def fetch(self, service: ServiceId) -> dict[NodeId, LanOfferState]:
-        """Return the state at each online node that contributes a gateway, within `TIMEOUT_S`."""
+        """Return the state of HTTPS at each online node that contributes a gateway, within `TIMEOUT_S`."""
         core = self._core()
         nodes = [core.identity.node] if self._get_gateway() else []
         nodes += [
@@ -70,7 +75,7 @@ class LanOffers:
                 offer = await self._rpc.call(node, READ_LAN_OFFER, LanOfferQuery(service), TIMEOUT_S)
             except CollaError:
                 return node, "no_answer"
-            return node, offer.state
+            return node, "no_https" if offer.state == "offered" and not offer.has_https else offer.state
 
         return dict(await run_all(*map(ask, nodes[:GATEWAYS_MAX])))
 
@@ -85,10 +90,11 @@ class LanOffers:
             return LanOffer("outside_audience")
         if not core.contribution.is_usually_on:
             return LanOffer("often_off")
-        if manager is not None and service.id not in manager.offered_apps:
-            await manager.refresh()  # The setting may be newer than the last refresh.
+        if manager is not None and not (service.id in manager.offered_apps and manager.gateway.tls):
+            await manager.refresh()  # The setting or the root may be newer than the last refresh.
         if manager is None or not manager.lan_ip:
             return LanOffer("no_lan")
         if service.id not in manager.gateway.ports.list_open(manager.lan_ip):
             return LanOffer("port_taken")
-        return LanOffer("offered" if service.id in manager.offered_apps else "no_name")
+        has_https = manager.gateway.tls is not None
+        return LanOffer("offered" if service.id in manager.offered_apps else "no_name", has_https)

@@ -87,6 +87,7 @@ from colla.model.service import ContainerPort, Service, VolumeReads
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
 from colla.model.service_settings import get_reads
 from colla.node.ingress.lan_gateway import LanGatewayManager
+from colla.node.ingress.lan_root import GatewayCertificate
 from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
 from colla.node.ingress.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
 from colla.node.ingress.token_lookup import NodeAccessTokens
@@ -786,7 +787,9 @@ class GatewayListeners:
         origins: OriginHistory,
         public: PublicTraffic,
         requests: RequestCounter,
+        certificate: GatewayCertificate,
     ) -> None:
+        self._certificate = certificate
         self._notify = notify
         self._resolver = resolver
         self._tunnels = tunnels
@@ -875,7 +878,9 @@ class GatewayListeners:
                 dashboard=self._remote_dashboard,
                 public=self.public,
             )
-            lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
+            lan_gateway = LanGatewayManager(
+                lan_server, self.access_tokens, self._certificate, self._notify, vpn_addresses
+            )
             await lan_gateway.open(may_open_later=may_open_later)
             self.lan_gateway = lan_gateway
         self._contribution = wanted

@@ -39,8 +39,15 @@ from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
-from colla.model.lan import derive_home_port, derive_lan_name, derive_token_lan_name
-from colla.model.service import Service
+from colla.model.lan import (
+    derive_home_port,
+    derive_https_name,
+    derive_lan_name,
+    derive_pairing_name,
+    derive_token_lan_name,
+)
+from colla.model.own_login import assign_lan_addresses
+from colla.model.service import LanAddress, Service
 from colla.node.runner import now
 
 SESSION_CONTEXT = "colla access token sessions 1"
@@ -136,6 +143,8 @@ class NodeAccessTokens:
         self.multicast = multicast
         self.session_key = blake3(group, derive_key_context=SESSION_CONTEXT).digest()
         self.lan_name = derive_lan_name(group)
+        self.https_name = derive_https_name(group)
+        self.pairing_name = derive_pairing_name(group)
         self.home_port = derive_home_port(group)
         self._core = core
         self._icons = icons
@@ -192,6 +201,7 @@ class NodeAccessTokens:
             report_use=partial(self._report_use, token.id),
             sees_dashboard=token.opens_dashboard,
             lan_name=derive_token_lan_name(core.identity.group, token.id),
+            is_https_only=bool(grant.https_only),
             operator_host=domain.login_host if domain and operates else "",
             is_admitted=partial(self._may_use, token),
         )
@@ -244,12 +254,20 @@ class NodeAccessTokens:
             if may_forward_own_clients(core.membership, service, core.identity.node) and _has_pages(service)
         }
 
+    def list_app_addresses(self) -> dict[ServiceId, LanAddress]:
+        core = self._core()
+        return assign_lan_addresses(core.identity.group, core.catalog.services())
+
+    def find_root(self) -> bytes:
+        root = self._core().lan_root.find()
+        return root.root if root else b""
+
     def list_lan_names(self, *, only_valid: bool) -> list[str]:
         core = self._core()
         return [
             derive_token_lan_name(core.identity.group, token.id)
             for token in core.members.access_tokens.list_all(now())
-            if token.state == "valid" or not only_valid
+            if not token.grant.https_only and (token.state == "valid" or not only_valid)
         ]
 
     # -- sessions over HTTPS

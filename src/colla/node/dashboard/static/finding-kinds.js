@@ -13,6 +13,8 @@ const PANELS = new Map([
   ['recovery_unfinished', 'loss'],
   ['base_url_proposed', 'domains'],
   ['base_url_unbound', 'domains'],
+  ['root_key_kept', 'tokens'],
+  ['token_unencrypted', 'tokens'],
   ['upgrade_failed', 'upgrade'],
   ['upgrade_stalled', 'upgrade'],
   ['name_conflict', 'domains'],

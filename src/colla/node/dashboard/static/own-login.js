@@ -2,6 +2,7 @@
 
 import { request, servicePath, session, updateContribution } from './api.js'
 import { ActionButton, Card, Copyable, Loaded, usePoll, Warning } from './components.js'
+import { RootCertificate, useRoot } from './root-certificate.js'
 import { html } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
 
@@ -17,6 +18,12 @@ const labels = {
   enter: clients => `The server address to enter in ${clients || 'its apps'}:`,
   atDomain: 'At its domain',
   atHome: nodes => `In the home network of ${nodes.join(', ')}`,
+  unencrypted: 'At home, unencrypted',
+  openHttp: 'Open an unencrypted address',
+  confirmOpenHttp: 'Do this only for an app that ignores the certificate. Any Wi-Fi that its device joins '
+    + 'can then take the password.',
+  closeHttp: 'Close the unencrypted address',
+  confirmCloseHttp: 'Phone and desktop apps that still use it stop working.',
   offerHere: 'Offer it from this computer',
   close: 'Close it to these apps',
   confirmClose: 'Phone and desktop apps without a token, and the public, lose access at once.',
@@ -61,7 +68,13 @@ function OwnLoginCard({ service, status, refresh }) {
   const drawFinding = finding => finding.code === 'no_lan_gateway' && canOffer
     ? html`<${Warning} text=${finding.text}>
         <${ActionButton} label=${labels.offerHere} action=${offer} refresh=${reload} primary /><//>`
-    : html`<${Warning} text=${describeFinding(finding)} />`
+    : html`<${Warning}
+        text=${finding.code === 'password_unencrypted' ? finding.text : describeFinding(finding)} />`
+  const [http_address, httpLabel, httpQuestion] = loaded?.http_url
+    ? ['closed', labels.closeHttp, labels.confirmCloseHttp]
+    : ['open', labels.openHttp, labels.confirmOpenHttp]
+  const httpButton = loaded?.own_login && html`<${ActionButton} label=${httpLabel} question=${httpQuestion}
+    action=${() => request('POST', ownLoginPath(service), { http_address })} refresh=${refreshAll} />`
   const button = (value, label, question) =>
     html`<${SetButton} refresh=${refreshAll} ...${{ service, value, label, question }} />`
   return html`<${Card} title=${labels.title}>
@@ -71,14 +84,18 @@ function OwnLoginCard({ service, status, refresh }) {
       ${isReady && html`<${ClientAddresses} info=${info} />`}
       <div class="spaced">${info.findings.map(drawFinding)}</div>`}<//>
     ${service.can_modify && html`<div class="buttons">${isReady
-      ? button('setup', labels.close, labels.confirmClose)
+      ? [button('setup', labels.close, labels.confirmClose), httpButton]
       : [button('ready', labels.done, labels.confirmDone(service)), button('no', labels.disable)]}</div>`}
   <//>`
 }
 
 function ClientAddresses({ info }) {
+  const [root] = useRoot()
   const rows = info.https_urls.map(url => [labels.atDomain, url])
-  if (info.lan_gateways.length) rows.push([labels.atHome(info.lan_gateways), info.lan_url])
+  const isAtHome = info.lan_gateways.length > 0 && info.lan_url
+  if (isAtHome) rows.push([labels.atHome(info.lan_gateways), info.lan_url])
+  if (info.http_url) rows.push([labels.unencrypted, info.http_url])
   return rows.length > 0 && html`<p>${labels.enter(info.clients)}</p>
-    ${rows.map(([where, url]) => html`<p class="muted">${where}</p><${Copyable} text=${url} />`)}`
+    ${rows.map(([where, url]) => html`<p class="muted">${where}</p><${Copyable} text=${url} />`)}
+    ${isAtHome && html`<${RootCertificate} root=${root} />`}`
 }

@@ -358,8 +358,13 @@ export const texts = {
     gatewayHint: 'Creating one opens this node’s gateway to the LAN, for token holders and public services.',
     create: 'Add phone',
     qrCode: 'QR code of the access token',
-    scan: 'Scan this with a phone on the same network. It is shown only once. Use it for phones that stay at '
-      + 'home: on a stranger’s Wi-Fi, its access can be stolen.',
+    installRoot: '1. Scan this to install the group’s certificate, unless the phone has it already.',
+    signIn: '2. Scan this to sign in, on the same network. It is shown only once.',
+    unencrypted: 'Unencrypted, for a device that cannot install a certificate or find .local names, such as '
+      + 'a television',
+    isUnencrypted: 'not encrypted at home',
+    scan: 'Scan this on the same network. It is shown only once. It is not encrypted, so use it only for a '
+      + 'device that stays at home: on a stranger’s Wi-Fi, its access can be stolen.',
     scanAnywhere: 'Scan this with a phone, or send the link privately. It is shown only once.',
     otherLinks: {
       lan_address: 'Does the phone not find the .local name?',
@@ -371,7 +376,7 @@ export const texts = {
       + 'phone has been on an untrusted Wi-Fi, first close its browser’s tabs and clear its data.',
     noLink: 'Open one of these addresses and enter the password. It is shown only once.',
     personal: 'This is my own device, so it may open my accounts in apps',
-    noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',
+    noGateway: 'The token has no link, because no member’s computer is a LAN gateway that can serve it.',
     passwordHint: 'In an app such as a calendar, enter any user name and this password:',
     views: 'may view the dashboard',
     operates: domain => `may make changes in the dashboard at ${domain}`,
@@ -380,6 +385,21 @@ export const texts = {
       `${sliding ? 'lasts while it is used' : `expires ${date}`}, `
       + (adopted_from ? `created by ${adopted_from} and adopted by ${member}` : `created by ${member}`),
     lastUse: at_s => at_s ? `Last used around ${formatTime(at_s)}` : 'Not used yet',
+  },
+  rootCertificate: {
+    summary: 'The certificate for HTTPS at home',
+    install: 'Scan this to install the group’s certificate.',
+    qrCode: 'QR code of the page that installs the certificate',
+    compare: 'Anyone on the Wi-Fi could imitate that page. Compare this whole SHA-256 fingerprint with the '
+      + 'one in the phone’s own certificate settings, and not with one on a page. If they differ, or if an '
+      + 'Apple profile holds anything else, remove what you have installed.',
+    name: name => `Its name is ${name}. It is valid only for this group’s .local names.`,
+    holders: nodes => `These computers have its key: ${list(nodes)}.`,
+    replace: 'Replace the certificate',
+    confirmReplace: 'Replace the certificate? Phones lose access at home until they remove the old one and '
+      + 'install the new one, whose code is under Members, Add a phone.',
+    replaced: 'On each phone, remove the old certificate and install the new one. Tokens and addresses stay '
+      + 'the same.',
   },
   upgrade: {
     title: 'Upgrades',
@@ -485,7 +505,7 @@ export const texts = {
       ['Memory', `${formatSize(needs.memory_mib * 2 ** 20)} (${needs.memory_note})`],
       ['Volume size', `${formatSize(needs.volume_gib * 2 ** 30)} (${needs.volume_note})`],
       ['Internet', `${capitalize(needs.internet)}, for ${needs.internet_use}`],
-      ['HTTPS', needs.https === 'required' ? 'Required, so it needs a domain' : capitalize(needs.https)],
+      ['HTTPS', needs.https === 'required' ? 'Required, by a domain or at home' : capitalize(needs.https)],
       ['Clients', capitalize(needs.clients || 'a browser')],
     ],
     sources: 'Sources',

@@ -3,6 +3,7 @@
 import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { findPanel } from './finding-kinds.js'
+import { RootCertificate, RootCode, useRoot } from './root-certificate.js'
 import { formatTime, texts } from './texts.js'
 import { AccessFields, Adoptions, ChangeAccess, describeAccess, readNewAccess } from './token-access.js'
 import { html, useState } from './vendor/preact-htm.js'
@@ -21,28 +22,36 @@ export function AccessTokens({ status, me, tokens, refresh }) {
   const valid = tokens.filter(token => token.status === 'valid')
   return html`<${TokenWarnings} ...${{ status, refresh }} />
   <${Adoptions} ...${{ status, tokens, refresh }} /><div class="row">
-    <${TokenForm} ...${{ status, tokens, refresh }} />
+    <${TokenForm} ...${{ status, me, tokens, refresh }} />
     ${valid.length > 0 && html`<${TokenList} tokens=${valid} ...${{ status, me, refresh }} />`}
   </div>`
 }
 
-function TokenForm({ status, tokens, refresh }) {
+function TokenForm({ status, me, tokens, refresh }) {
   const hasDomain = status.services.length > 0 && status.services.every(service => service.sign_in_page)
+  const [root, reloadRoot] = useRoot()
   const needsGateway = !status.node.contribution.gateway && !hasDomain
   const [choice, setChoice] = useState(ALL_SERVICES)
   const [create, busy, error, created] = useAction(async form => {
     const fields = new FormData(form)
     const access = choice === EACH_SERVICE ? readNewAccess(fields)
       : { services: choice === ALL_SERVICES ? [] : [choice], read_only: fields.has('read_only') }
-    if (needsGateway) await updateContribution({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
+    const unencrypted = fields.has('unencrypted')
+    if (needsGateway || unencrypted && !status.node.contribution.gateway) {
+      await updateContribution({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
+    }
     const response = await request('POST', 'tokens', {
       name: fields.get('device'),
       ...access,
       ttl_s: fields.get('days') * DAY_S || null,
       personal: fields.has('personal'),
+      unencrypted,
     })
-    const addQrCode = async way =>
-      ({ ...way, qr: way.link && await request('POST', 'qr', { text: way.link }) })
+    reloadRoot()
+    const needsRoot = ({ link }) => response.links.some(one => one.link === link && one.needs_root)
+    const addQrCode = async way => ({
+      ...way, needs_root: needsRoot(way), qr: way.link && await request('POST', 'qr', { text: way.link }),
+    })
     const others = response.links.filter(way => way.link && way.link !== response.link)
     return { ...await addQrCode(response), others: await Promise.all(others.map(addQrCode)) }
   }, refresh)
@@ -63,25 +72,30 @@ function TokenForm({ status, tokens, refresh }) {
         ${labels.lifetimes.map(([days, text]) => html`<option key=${days} value=${days}>${text}</option>`)}
       </select></label>
       <label class="choice"><input type="checkbox" name="personal" />${labels.personal}</label>
+      <label class="choice"><input type="checkbox" name="unencrypted" />${labels.unencrypted}</label>
       <p class="muted">${labels.identityHint} ${needsGateway && labels.gatewayHint}</p>
       <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
     ${created && !hasEnded && html`<div role="status">
       <div class="spaced"><${Findings} findings=${created.findings} ...${{ status, refresh }} /></div>
-      <${Credential} way=${created} title=${describeLink(created)}>
+      <${Credential} way=${created} root=${root} title=${describeLink(created)}>
         <${Findings} findings=${created.links.flatMap(one => one.findings)} ...${{ status, refresh }} />
       <//>
       ${created.others.map(way => html`<details key=${way.link} class="other-link">
         <summary>${labels.otherLinks[way.network]}</summary>
-        <${Credential} way=${way}
+        <${Credential} way=${way} root=${root}
           title=${way.network === 'lan_address' ? labels.fallback : describeLink(way)} />
       </details>`)}
     </div>`}
+    <${RootCertificate} mayReplace=${me?.role === 'administrator'} reload=${reloadRoot}
+      ...${{ root, refresh }} />
   <//>`
 }
 
-const Credential = ({ way, title, children }) => html`<div class="credential">
+const Credential = ({ way, root, title, children }) => html`
+  ${way.needs_root && root && html`<${RootCode} root=${root} title=${labels.installRoot} />`}
+  <div class="credential">
   ${way.qr && html`<${QrCode} qr=${way.qr} label=${labels.qrCode} />`}
   <div>
     <b>${title}</b>
@@ -94,7 +108,8 @@ const Credential = ({ way, title, children }) => html`<div class="credential">
   </div>
 </div>`
 
-function describeLink({ link, links }) {
+function describeLink({ link, links, needs_root }) {
+  if (needs_root) return labels.signIn
   if (!link) return links.length ? labels.noLink : labels.noGateway
   return link.startsWith('https:') ? labels.scanAnywhere : labels.scan
 }
@@ -104,6 +119,7 @@ function TokenList({ status, tokens, me, refresh }) {
   const canRevoke = token => me?.name === token.member || me?.role === 'administrator'
   const describe = token => [describeAccess(token), labels.summary(token, formatTime(token.expires_at_s)),
     token.operator_domain ? labels.operates(token.operator_domain) : token.dashboard && labels.views,
+    token.unencrypted && labels.isUnencrypted,
   ].filter(Boolean).join(', ')
   return html`<${Card} title=${labels.listTitle} id="tokens">
     <${ErrorNotice} error=${error} />
