@@ -61,7 +61,8 @@ async def test_the_founder_names_a_successor_on_a_terminal(tmp_path: Path) -> No
         attic.run_on_terminal("group", "leave", keys=f"bne\n{SUCCESSOR}\nwki\nwiki diary\n\nn\n", code=1)
         assert await find_offers(shed) == {}, "nothing is offered before the confirmation"
 
-        shown = unwrap(attic.run_on_terminal("uninstall", keys=f"{SUCCESSOR}\n\n\ny\n"))
+        shown = unwrap(attic.run_on_terminal("uninstall", keys=f"{SUCCESSOR}\n\n\nuninstall\n"))
+        assert "The files of the app diary." in shown, "the wiki has the same files, but on other nodes too"
         assert f"{SUCCESSOR} would be offered site, wiki." in shown
         assert "The app diary would stop" in shown
         assert "site uses diary, which is not offered" in shown

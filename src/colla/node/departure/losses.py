@@ -28,8 +28,8 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.core.volumes.status import find_possible_writers, is_draining
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
-from colla.model.object_scope import ScopedObject
+from colla.model.ids import MemberId, NodeId, ServiceId, short_id
+from colla.model.object_scope import ScopedObject, find_service
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE, format_size
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
@@ -396,7 +396,7 @@ class LossFinder:
             staying = self.list_staying_nodes()
             for wanted, holders in counted.by_scope.items():
                 is_held = any(node in self._gone for node in holders)
-                may_be_held = is_any_offline and bool(self._name_uses([wanted.object]))
+                may_be_held = is_any_offline and bool(self._name_uses([wanted]))
                 if not any(node in staying for node in holders) and (is_held or may_be_held):
                     found.append(wanted)
         return found
@@ -405,19 +405,25 @@ class LossFinder:
         service = self._core.catalog.service(ServiceId(wanted.scope))
         return any(service is None or self._core.context.may_hold_files(service, node) for node in receivers)
 
-    def _name_uses(self, objects: Collection[ObjectId], except_for: Collection[str] = ()) -> list[str]:
+    def _name_uses(self, objects: Collection[ScopedObject], except_for: Collection[str] = ()) -> list[str]:
         """Name the current programs and the shared files among `objects`. colla's own have no names."""
         core = self._core
-        apps = [core.display_name(at) for at in core.catalog.services() if at.specification.object in objects]
+        # Two apps can have the same files, and the copies of one do not count for the other.
+        uses = {(wanted.object, find_service(wanted.scope)) for wanted in objects}
+        apps = [
+            core.display_name(at)
+            for at in core.catalog.services()
+            if any((at.specification.object, user) in uses for user in (at.id, None))
+        ]
         bindings = filter(None, (entry.current.binding for entry in core.objects.names.entries()))
-        paths = [at.path for at in bindings if at.object in objects and not at.path.startswith(".")]
+        paths = [at.path for at in bindings if (at.object, None) in uses and not at.path.startswith(".")]
         return [*(f"the app {name}" for name in apps if name not in except_for), *map(repr, paths)]
 
     def describe_objects(self, objects: Collection[ScopedObject], lost: Collection[str] = ()) -> list[Loss]:
         """Return one loss for all of `objects`, if there are any. It does not name the apps `lost` again."""
         if not objects:
             return []
-        names = self._name_uses({wanted.object for wanted in objects}, lost)
+        names = self._name_uses(objects, lost)
         text = f"The files of {_join_names(names)}." if names else "Stored programs and settings of apps."
         core = self._core
         offline = [node.id for node in core.membership.nodes() if not core.presence.is_present(node.id)]
