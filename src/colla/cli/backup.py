@@ -187,7 +187,7 @@ def _report_schedules(context: CommandContext, address: str, responses: list[Bac
     if context.out.json:
         context.out.print_json(responses if len(responses) > 1 else enabled)
         return
-    names = format_list([response.schedule.service for response in responses])
+    names = ", ".join(response.schedule.service for response in responses)
     if len(responses) > 1 or not names:
         first = " Any first backups start now, and `colla backup ls` shows them."
     else:
