@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import pytest
 from support.cluster.real_nodes import FAILURE, RealNode, fetch_front_page
 from support.cluster.small_nodes import DAY_S, SmallGroup, start_small_group
+from support.cluster.token_phones import TokenPhone, pair_phone, start_gateway
 from support.conventions.advice import find_commands
 from support.dashboard.dashboard_browser import needs_browser, open_dashboard
 from support.node.alert_servers import serve_alerts
 from support.waiting import eventually
 
 from colla import Client
+from colla.api.paths import list_archives
 
 pytestmark = [
     pytest.mark.cluster,
@@ -85,6 +89,17 @@ async def expect_page(node: RealNode, app: str, text: str) -> None:
     await eventually(has_text, f"{app} shows {text!r}")
 
 
+async def expect_on_phones(phones: list[TokenPhone], status: int) -> None:
+    for phone in phones:
+
+        async def has_status(phone: TokenPhone = phone) -> bool:
+            with contextlib.suppress(aiohttp.ClientConnectionError):  # The gateway's port is not open yet.
+                return (await phone.send("wiki", "GET", "/"))[0] == status
+            return False
+
+        await eventually(has_status, f"a phone gets {status}")
+
+
 async def lose_founder(group: SmallGroup) -> None:
     """Destroy `attic`, and let ten days pass."""
     attic, *others = group.nodes
@@ -131,13 +146,18 @@ async def test_the_other_administrator_continues_led_only_by_the_status(
     attic, shed, barn = group.nodes
     apps = ["notes", "wiki"]
     await attic.run_colla("member", "role", BEN, "administrator")
-    async with serve_alerts() as servers:
+    await barn.stop()
+    await start_gateway(barn)
+    async with serve_alerts() as servers, contextlib.AsyncExitStack() as stack:
         for app in apps:
             await deploy_notes(attic, app)
             await write_note(group, app, "before")
             await group.wait_until_replicated(app)
+        phones = [await stack.enter_async_context(pair_phone(attic, f"phone-{n}")) for n in range(10)]
+        await expect_on_phones(phones, 200)
         await attic.run_colla("alert", "add", servers.make_http_url("anna"))
         annas = await attic.run_colla("backup", "enable", "--all", "--to", f"member:{CLEO}")
+        assert "Your services, also later ones, will be backed up" in annas.text
         await wait_for_backups(attic, apps)
 
         async def knows_last_backups() -> bool:
@@ -160,7 +180,13 @@ async def test_the_other_administrator_continues_led_only_by_the_status(
         await eventually(lambda: "wiki is no longer overdue" in str(servers.hooks), "the alert ends")
         for _ in apps:
             await follow_status(shed, "service set")
+        await expect_on_phones(phones, 200)
         await follow_status(shed, "member rm", "--yes")
+        await expect_on_phones(phones, 401)
+        await follow_status(shed, "token adopt", "--all", "--yes")
+        await expect_on_phones(phones, 200)
+        for phone in phones:
+            assert await phone.send("notes", "GET", "/") == (200, b"after after hush live")
 
     for app in apps:
         await expect_page(barn, app, "after after hush live")
@@ -169,7 +195,7 @@ async def test_the_other_administrator_continues_led_only_by_the_status(
     await shed.run_colla("backup", "restore", "wiki", "--name", "copy")
     await expect_page(shed, "copy", "last last hush live")
     await shed.run_colla("status")
-    left = {"member_gone", "no_subscriber", "backups_unattended", "backups_stopped", "owner_left"}
+    left = {"member_gone", "no_subscriber", "backups_unattended", "backups_stopped", "device_lost_access"}
     assert not left.intersection(await list_warnings(shed))
 
 
@@ -200,7 +226,7 @@ async def test_a_member_takes_the_apps_to_a_new_group_as_the_guide_says(
     await shed.run_colla("down")
 
     shed.marks_commands = True
-    options = ("--no-lan", "--no-public-relays")
+    options = ("--no-lan", "--no-public-relays", "--gateway-port", 0)
     await shed.run_colla("group", "create", "club2", *options)
     shed.directory = shed.home / "club2"
     for app in ("wiki", "site"):
@@ -209,6 +235,10 @@ async def test_a_member_takes_the_apps_to_a_new_group_as_the_guide_says(
         )
     await expect_page(shed, "wiki", "last last hush live")
     await expect_page(shed, "site", "Welcome")
+    await shed.run_colla("group", "leave", "--force", "--group", "family", "--yes")
+    (archive,) = list_archives(shed.home)
+    assert "wiki" in (await shed.run_colla("volume", "export", "--from", archive)).stdout
+    await expect_page(shed, "wiki", "last last hush live")
 
 
 async def test_backups_by_others_follow_the_allowed_nodes_and_the_delegates(

@@ -191,8 +191,8 @@ def test_node_that_has_never_met_the_administrator_counts_from_its_own_arrival()
 
 def test_other_administrator_is_led_to_the_takeover_the_removal_and_his_own_alerts() -> None:
     group = start_sim_group(3)
-    founder, heir, member = group.hosts
-    group.call(founder, SetMemberRole(group.get_owner(heir).id, Role.ADMINISTRATOR))
+    founder, successor, member = group.hosts
+    group.call(founder, SetMemberRole(group.get_owner(successor).id, Role.ADMINISTRATOR))
     wiki = create(group, founder, "wiki")
     create(group, founder, "diary", audience=(MINE,))
     subscribe = AddSubscription(SecretText("ntfys://example.org/a"), SubscriptionOptions("", "ntfy"))
@@ -202,31 +202,33 @@ def test_other_administrator_is_led_to_the_takeover_the_removal_and_his_own_aler
     def list_steps() -> list[tuple[str, str]]:
         group.run(2.0)
         return [
-            (fix.action, fix.service) for found in ask(heir, list_absence_warnings) for fix in found.fixes
+            (fix.action, fix.service)
+            for found in ask(successor, list_absence_warnings)
+            for fix in found.fixes
         ]
 
     assert ask(member, list_absence_warnings) == [] and list_able(group, wiki, member) == ["n0", "n1"]
     assert list_steps() == [("take_ownership", "wiki"), ("add_alert", "")]
-    group.call(heir, TransferService(wiki, group.get_owner(heir).id))
+    group.call(successor, TransferService(wiki, group.get_owner(successor).id))
     assert list_steps() == [("remove_member", ""), ("add_alert", "")]
-    group.call(heir, RemoveMember(group.get_owner(founder).id))
+    group.call(successor, RemoveMember(group.get_owner(founder).id))
     assert list_steps() == [("add_alert", "")]
-    group.call(heir, subscribe)
+    group.call(successor, subscribe)
     assert list_steps() == []
 
 
 def test_apps_that_stop_with_their_receiver_are_listed() -> None:
     group = start_sim_group(3)
     administrator, giver, receiver = group.hosts
-    heir = group.get_owner(receiver).id
+    successor = group.get_owner(receiver).id
     wiki = group.deploy("wiki", 1, at=giver)
-    group.call(giver, TransferService(wiki, heir))
+    group.call(giver, TransferService(wiki, successor))
     group.run(2.0)
-    (loss,) = list_ended_offers(administrator.core, [heir])
+    (loss,) = list_ended_offers(administrator.core, [successor])
     assert loss.name == "wiki" and "stop" not in loss.text
     group.call(giver, LeaveGroup())
     group.run(2.0)
-    (loss,) = list_ended_offers(administrator.core, [heir])
+    (loss,) = list_ended_offers(administrator.core, [successor])
     assert "wiki would stop" in loss.text and administrator.core.catalog.service(wiki).active
     group.call(receiver, LeaveGroup())
     group.run(2.0)

@@ -119,7 +119,9 @@ class RealNode:
 
     def use_modified_daemon(self, script: str) -> None:
         """Make `start` run this script with the prepared group's directory, in place of `colla up`."""
-        tests = Path(__file__).parents[2]
+        # The faults of `hardware_faults` are on the path of the earlier prefix.
+        earlier = [word.removeprefix("PYTHONPATH=") for word in self.prefix if word.startswith("PYTHONPATH=")]
+        tests = os.pathsep.join([str(Path(__file__).parents[2]), *earlier])
         # The shell drops the words of `colla up` that follow the prefix.
         shell = ["sh", "-c", 'exec "$0" "$1" "$2"']
         self.prefix = ["env", f"PYTHONPATH={tests}", *shell, sys.executable, script, str(self.directory)]

@@ -92,7 +92,7 @@ def _warn_about_member(core: Core, member: MemberId, me: MemberId) -> Finding | 
     if not (apps or has_devices or member in list_administrators(core.context)):
         return None
     text = _describe_absence(core, [member], name)
-    hint = ""
+    hint = f"After a removal, you can adopt the tokens that {name} gave to others." if has_devices else ""
     fix = Fix("remove_member", value=name)
     if apps:
         hint = (
