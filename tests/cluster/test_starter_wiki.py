@@ -712,7 +712,7 @@ async def test_links_and_checklists_carry_no_script(
     )
     async with show_text(wiki, people["anna"], text) as page:
         names = await page.locator("*").evaluate_all("all => all.flatMap(one => one.getAttributeNames())")
-        assert set(names) <= {"class", "href", "type", "checked", "disabled", "aria-label"}
+        assert set(names) <= {"class", "href", "type", "checked", "disabled", "aria-label", "dir"}
         assert await page.locator("input:not([type=checkbox]):visible").count() == 0
         assert set(await page.locator("[href]").evaluate_all("links => links.map(a => a.origin)")) == {wiki}
         await page.get_by_role("link", name=attack).first.click()

@@ -11,7 +11,8 @@ from django.shortcuts import get_object_or_404, render
 from django.utils.deprecation import MiddlewareMixin
 from django.utils.html import escape, format_html
 from django.utils.safestring import mark_safe
-from page_syntax import fold_letters, fold_name
+from page_forms import CreateView, MoveView
+from page_tree import fold_letters, fold_name
 from text_merge import Difference, compare_texts, highlight_parts, merge_texts, split_lines
 from wiki.decorators import get_article
 from wiki.models import Article, ArticleRevision, URLPath
@@ -270,6 +271,8 @@ def quote_match(text, query):
 
 
 class GroupWikiSite(WikiSite):
+    article_create_view = staticmethod(CreateView.as_view())
+    article_move_view = staticmethod(MoveView.as_view())
     article_edit_view = staticmethod(MergingEditView.as_view())
     article_preview_view = staticmethod(DraftPreviewView.as_view())
     article_diff_view = staticmethod(show_revision)

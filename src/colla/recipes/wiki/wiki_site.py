@@ -1,8 +1,10 @@
 """A Django site with django-wiki, in which everyone whom colla has identified is an editor or a reader."""
 
+import hashlib
 import os
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import django
 import waitress
@@ -11,6 +13,7 @@ from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
 from django.db import transaction
 from django.http import HttpResponse, HttpResponseForbidden
+from django.middleware.gzip import GZipMiddleware
 from django.template import base as template_module
 from django.urls import path
 from django.utils import translation
@@ -20,18 +23,22 @@ from django.views.static import serve
 from limited_worker import worker
 
 DATA = Path(os.environ["COLLA_DATA"])
+RECIPE = Path(__file__).parent
+ASSET_SOURCES = (RECIPE / "requirements.lock", *sorted((RECIPE / "static").iterdir()))
+ASSETS_VERSION = hashlib.sha256(b"".join(file.read_bytes() for file in ASSET_SOURCES)).hexdigest()[:12]
+"""It is part of each asset's URL, so that a browser may keep the asset for good."""
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
 # The plug-in "editsection" is missing, because it saves over a section that someone else has just changed.
 PLUGINS = ("attachments", "images", "globalhistory", "help", "links", "macros", "redlinks")
 ATTACHMENT_EXTENSIONS = (
     *("pdf", "txt", "md", "rtf", "epub", "doc", "docx", "odt"),
     *("csv", "xls", "xlsx", "ods", "ppt", "pptx", "odp"),
-    *("gif", "heic", "jpeg", "jpg", "png", "webp"),
-    *("m4a", "mp3", "ogg", "gpx", "ics", "vcf", "zip"),
+    *("gif", "heic", "jpeg", "jpg", "png", "svg", "webp"),
+    *("m4a", "mp3", "ogg", "wav", "mov", "mp4", "webm", "gpx", "ics", "vcf", "zip"),
 )
 MARKDOWN_EXTENSIONS = [
     *("footnotes", "attr_list", "def_list", "tables", "abbr", "sane_lists"),  # django-wiki's defaults
-    *("nl2br", "pymdownx.tasklist", "page_syntax:PageSyntax"),
+    *("nl2br", "pymdownx.tasklist", "page_links:PageLinks", "page_syntax:PageSyntax"),
 ]
 CONTEXT_PROCESSORS = [
     "django.contrib.auth.context_processors.auth",
@@ -81,6 +88,7 @@ settings.configure(
     ],
     MIDDLEWARE=[
         "django.middleware.security.SecurityMiddleware",
+        f"{__name__}.CompressTextMiddleware",
         "whitenoise.middleware.WhiteNoiseMiddleware",
         f"{__name__}.omit_body_for_head",
         f"{__name__}.require_user",
@@ -99,7 +107,7 @@ settings.configure(
     TEMPLATES=[
         {
             "BACKEND": "django.template.backends.django.DjangoTemplates",
-            "DIRS": [Path(__file__).parent / "templates"],
+            "DIRS": [RECIPE / "templates"],
             "APP_DIRS": True,
             "OPTIONS": {"context_processors": CONTEXT_PROCESSORS},
         }
@@ -110,12 +118,9 @@ settings.configure(
         "handlers": {"stderr": {"class": "logging.StreamHandler"}},
         "root": {"handlers": ["stderr"], "level": "ERROR"},
     },
-    STATIC_URL="/static/",
-    # The form for a new page derives its address from its title with a script of Django's admin site.
-    STATICFILES_DIRS=[
-        Path(django.__file__).parent / "contrib/admin/static",
-        Path(__file__).parent / "static",
-    ],
+    STATIC_URL=f"/static/{ASSETS_VERSION}/",
+    STATICFILES_DIRS=[RECIPE / "static"],
+    WHITENOISE_IMMUTABLE_FILE_TEST=lambda path, url: True,
     WHITENOISE_USE_FINDERS=True,
     MEDIA_URL="/.media/",
     MEDIA_ROOT=DATA / "media",
@@ -123,7 +128,7 @@ settings.configure(
     LOGOUT_URL="/",
     WIKI_CACHE_TIMEOUT=0,  # A cached list of pages would lack a new page for ten minutes.
     WIKI_MARKDOWN_KWARGS={"extensions": MARKDOWN_EXTENSIONS},
-    WIKI_MARKDOWN_HTML_WHITELIST={"input"},
+    WIKI_MARKDOWN_HTML_WHITELIST={"input", "del"},
     WIKI_MARKDOWN_HTML_ATTRIBUTES={"input": is_checkbox_attribute},
     WIKI_ATTACHMENTS_EXTENSIONS=ATTACHMENT_EXTENSIONS,
     WIKI_ANONYMOUS=False,
@@ -137,21 +142,17 @@ settings.configure(
 )
 django.setup()
 
-from page_views import GroupWikiSite  # noqa: E402 - models need the settings
-from wiki import forms  # noqa: E402
+from archive_views import export_pages, import_pages  # noqa: E402 - models need the settings
+from page_links import fill_subpage_lists  # noqa: E402
+from page_views import GroupWikiSite  # noqa: E402
 from wiki.core.markdown import article_markdown  # noqa: E402
 from wiki.models import URLPath  # noqa: E402
 from wiki.models import article as article_module  # noqa: E402
-from wiki.views.article import Create  # noqa: E402
-
-forms.CreateForm.base_fields["slug"].label = "Address"
-forms.CreateForm.base_fields["slug"].help_text = "The end of the page's link: letters, digits and hyphens."
-Create.get_initial = lambda view: {"title": view.request.GET.get("title", "")}
 
 
 def format_page(text, article, language, options):
     with translation.override(language):
-        return article_markdown(text, article, **options)
+        return fill_subpage_lists(article_markdown(text, article, **options), article.id)
 
 
 def format_page_with_limits(text, article, **options):
@@ -171,6 +172,19 @@ def format_value(value, use_l10n=None):
 
 article_module.article_markdown = format_page_with_limits
 template_module.localize = format_value
+
+
+class CompressTextMiddleware(GZipMiddleware):
+    """Compresses assets, and pages that repeat neither a query nor a form.
+
+    The size of such a page would reveal whether a guess matches its text. Django masks each form's token.
+    """
+
+    def process_response(self, request: Any, response: Any) -> Any:
+        is_text = response.get("Content-Type", "").startswith(("text/html", "text/css", "text/javascript"))
+        if is_text and request.method == "GET" and not request.GET and response.status_code == 200:
+            return super().process_response(request, response)
+        return response
 
 
 def omit_body_for_head(get_response):
@@ -240,7 +254,12 @@ def serve_upload(request, name):
     return response
 
 
-urlpatterns = [path(".media/<path:name>", serve_upload), path("", GroupWikiSite().urls)]
+urlpatterns = [
+    path(".media/<path:name>", serve_upload),
+    path("_import/", import_pages, name="import"),
+    path("_export/", export_pages, name="export"),
+    path("", GroupWikiSite().urls),
+]
 
 call_command("migrate", verbosity=0)
 URLPath.create_root(

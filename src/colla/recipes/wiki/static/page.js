@@ -3,6 +3,10 @@ for (const time of document.querySelectorAll('time[datetime]')) {
   time.textContent = new Date(time.dateTime).toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' });
 }
 
+// Lays out each block and field from the side at which its script begins.
+const TEXTS = 'h1, .wiki-article > *, .article-list li, .passage, .context, td > p, textarea, input:is([type=text], [type=search])';
+for (const element of document.querySelectorAll(TEXTS)) element.dir = 'auto';
+
 // Names the controls that django-wiki leaves without a name for screen readers.
 const CONTROL_NAMES = {
   'iframe[name=previewWindow]': 'Preview',
