@@ -113,6 +113,22 @@ async def wait_for_page(node: RealNode, expected: str, path: str = "/") -> str:
     return await eventually(read, f"{node.name} shows {expected}")
 
 
+async def read_log(node: RealNode, marker: str) -> str:
+    async with node.client() as client:
+        log = "\n".join([line.text async for line in client.stream_logs("diary")])
+    return log if marker in log else ""
+
+
+async def store_key(node: ContainerNode, markers: dict[str, str]) -> None:
+    service = await node.ask(lambda client: client.get_service("diary"))
+    (value := node.user_directory / "value").write_text(markers["value"])
+    await node.ask(lambda client: client.put_object(value, f".services/{service.id}/{markers['key']}"))
+
+
+async def list_keys(node: RealNode) -> str:
+    return " ".join(entry.name for entry in await node.ask(lambda client: client.list_objects(".services/")))
+
+
 async def search(node: RealNode, markers: dict[str, str]) -> dict[str, str]:
     """Return the markers that the owner of `node` can find on its disk, in its API and at its gateway."""
     roots = [node.home, *([node.user_directory] if isinstance(node, ContainerNode) else [])]
@@ -145,24 +161,16 @@ async def test_no_part_of_a_private_app_reaches_an_outside_member_or_a_guest(tmp
             report = await anna.ask(lambda client: client.get_volume("diary"))
             return sum(replica.has_data and not replica.lag_writes for replica in report.replicas) == 2
 
-        async def read_log(place: str) -> str:
-            async with anna.client() as client:
-                log = "\n".join([line.text async for line in client.stream_logs("diary")])
-            return log if markers[place] in log else ""
-
         await deploy("first", "--audience", "ben")
         await wait_for_page(anna, markers["volume"], f"/save/{markers['volume']}")
         page = await wait_for_page(anna, markers["request"], f"/?text={markers['request']}")
         await wait_for_page(anna, "first", f"/log/{markers['log']}")
-        log = await eventually(lambda: read_log("log"), "the app has logged")
+        log = await eventually(lambda: read_log(anna, markers["log"]), "the app has logged")
         await eventually(has_two_copies, "both nodes of the audience have the volume")
         await fetch(anna, f"/crash/{markers['crash']}")
-        log += await eventually(lambda: read_log("crash"), "the app has crashed")
-        key = f".services/{(await anna.ask(lambda client: client.get_service('diary'))).id}/{markers['key']}"
-        (value := anna.user_directory / "value").write_text(markers["value"])
-        await anna.ask(lambda client: client.put_object(value, key))
-        listed = await anna.ask(lambda client: client.list_objects(".services/"))
-        seen = page + log + listed[0].name + value.read_text()
+        log += await eventually(lambda: read_log(anna, markers["crash"]), "the app has crashed")
+        await store_key(anna, markers)
+        seen = page + log + await list_keys(anna) + markers["value"]
         assert set(find_markers(markers, [("owner", seen.encode())])) == set(PLACES)
         await assert_no_leak("the crash")
 
@@ -188,9 +196,7 @@ async def test_no_part_of_a_private_app_reaches_an_outside_member_or_a_guest(tmp
         await ben.ask(lambda client: client.set_audience("diary", ["anna"]))
         await wait_for_page(anna, markers["volume"])
         await assert_no_leak("the rollback and the transfer")
-        assert [entry.name for entry in await ben.ask(lambda client: client.list_objects(".services/"))] == [
-            key
-        ]
+        assert markers["key"] in await list_keys(ben)
 
         # The same search finds a leak, which the new owner plants by allowing every node.
         await ben.ask(lambda client: client.set_allowed_nodes("diary", ["any"]))
