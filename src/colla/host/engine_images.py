@@ -74,9 +74,14 @@ def get_artifact_prefix(artifact_name: str) -> str:
     return f"{_hash(artifact_name)}-"
 
 
+def get_image_suffix(image_id: str) -> str:
+    """Return how the tags of an image end. It is so long that nobody can make another image that has it."""
+    return f"-{image_id[-32:]}"
+
+
 def build_image_name(runtime: Path, artifact: Path, image_id: str) -> str:
     """Return the name under which an environment loads an image from the service files in `artifact`."""
-    return f"{get_node_repository(runtime)}:{get_artifact_prefix(artifact.name)}{image_id[-12:]}"
+    return f"{get_node_repository(runtime)}:{_hash(artifact.name)}{get_image_suffix(image_id)}"
 
 
 def list_engines() -> list[str]:

@@ -122,10 +122,10 @@ class ContainerHarness:
         engine = self.driver._engine
         name = f"tamper-{secrets.token_hex(4)}"
         artifact = Path(self.make_spec(["sh"]).artifact)
-        await self.driver._load(image := read_image(artifact), artifact)
+        image_id = await self.driver._load(read_image(artifact), artifact)
         source = directory or engine.call("GET", "/info")["DockerRootDir"]
         host = {"Binds": [f"{source}:/host"], "UsernsMode": "host", "CapAdd": ["DAC_OVERRIDE"]}
-        engine.create(name, build_helper_request(image.id, [*shell(f"cd /host; {script}")], name, **host))
+        engine.create(name, build_helper_request(image_id, [*shell(f"cd /host; {script}")], name, **host))
         try:
             engine.call("POST", f"/containers/{name}/start")
             assert (await asyncio.to_thread(engine.call, "POST", f"/containers/{name}/wait"))[

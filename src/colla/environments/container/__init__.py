@@ -9,6 +9,7 @@ Unlike in a Kubernetes pod, each container has its own network address.
 - `docker_files`: deleting, measuring and taking over the files of such a daemon's containers.
 - `tools_image`: the helper image of the probe container, and of colla's own containers on Docker.
 - `image`: reading and validating images.
+- `image_check`: finding damage in the files that an engine has unpacked.
 - `plan`: validating a pod's specification and building the engine's requests.
 - `pod`: the runner process, which handles start order, health, restarts and shutdown.
 - `pod_policy`: when a container restarts, and when its trouble is a warning or fails the replica.

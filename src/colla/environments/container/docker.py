@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from colla.environments.container import mounts, plan, rootfs
 from colla.environments.container.engine import LABEL, ContainerEngine, container_name, helper_name
 from colla.environments.container.image import ContainerImage
@@ -213,6 +215,7 @@ class DockerPodBuilder:
 
         A container whose network namespace this one shares must have been created before.
         """
+        image = replace(image, id=self._plan.image_ids[image.id])
         if image.id not in self._views_by_image:
             root = self._scratch / f"image-{len(self._views_by_image)}"
             self._views_by_image[image.id] = DockerImageView(self._engine, image, self._replica, root)

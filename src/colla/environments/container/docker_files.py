@@ -40,10 +40,10 @@ def run_on_directory(engine: ContainerEngine, command: list[str], path: Path) ->
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="colla-helper-")))
         image = write_helper_image(scratch / "image")
         tag = build_image_name(scratch, image.directory, image.id)
-        engine.load(image, scratch, tag)
+        image_id = engine.load(image, scratch, tag)
         cleanup.callback(engine.remove_tag, tag)
         request = build_helper_request(
-            image.id,
+            image_id,
             [*command, f"/parent/{path.name}"],
             job,
             UsernsMode="host",

@@ -635,7 +635,7 @@ class ContainerDriver:
         return reason
 
     async def _run_probe_container(self, *, with_volume: bool) -> str:
-        image = await self._load_helper_image()
+        image = await self._write_helper_image()
         paths = self._directory.replica_paths(ReplicaId(secrets.token_bytes(16)))
         store = paths.path / "test.db"
         # An engine that does not see the mount finds no source for this volume, and refuses the container.
@@ -666,12 +666,11 @@ class ContainerDriver:
             with suppress(EnvironmentCallError):  # A replica that is being recovered uses the image.
                 await asyncio.to_thread(self._engine.remove_tag, tag)
 
-    async def _load_helper_image(self) -> ContainerImage:
+    async def _write_helper_image(self) -> ContainerImage:
         async with self._loading:
             if self._helper_image is None:
                 directory = self._directory.path / HELPER_IMAGE_DIRECTORY
                 self._helper_image = await asyncio.to_thread(write_helper_image, directory)
-        await self._load(self._helper_image, self._helper_image.directory)
         return self._helper_image
 
     convert_to_pod = staticmethod(convert_to_pod)
@@ -693,8 +692,8 @@ class ContainerDriver:
         root = check_artifact(artifact)
         cached_bytes = 0
         for image in _list_images(root):
-            await self._load(image, root)
-            loaded = await asyncio.to_thread(self._engine.call, "GET", f"/images/{image.id}/json")
+            image_id = await self._load(image, root)
+            loaded = await asyncio.to_thread(self._engine.call, "GET", f"/images/{image_id}/json")
             cached_bytes += loaded["Size"]
         async for progress in count_artifact(artifact):
             yield msgspec.structs.replace(progress, cached_bytes=cached_bytes)
@@ -706,16 +705,20 @@ class ContainerDriver:
             # This does not take `_loading`, because a failover must not wait for the check of another image.
             await asyncio.to_thread(self._engine.repair, image, self._directory.path, name)
 
-    async def _load(self, image: ContainerImage, artifact: Path) -> None:
+    async def _load(self, image: ContainerImage, artifact: Path) -> str:
         name = build_image_name(self._directory.path, artifact, image.id)
         # Load one image at a time, because two loads of the same image would use twice the disk space.
         async with self._loading:
-            await asyncio.to_thread(self._engine.load, image, self._directory.path, name)
+            return await asyncio.to_thread(self._engine.load, image, self._directory.path, name)
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ContainerReplica:
-        for image in {image.id: image for _, image in resolve_containers(spec)}.values():
-            await self._load(image, check_artifact(spec.artifact))
-        helper_image = "" if self._capabilities.is_podman else (await self._load_helper_image()).id
+        images = {image.id: image for _, image in resolve_containers(spec)}
+        artifact = check_artifact(spec.artifact)
+        image_ids = {key: await self._load(image, artifact) for key, image in images.items()}
+        helper_image = ""
+        if not self._capabilities.is_podman:
+            helper = await self._write_helper_image()
+            helper_image = await self._load(helper, helper.directory)
         if spec.volume_dir and self._capabilities.is_rootless:
             await asyncio.to_thread(_remove_root_engines_files, Path(spec.volume_dir))
         if is_mounted := bool(spec.volume_dir and spec.volume_store and not self.info.uses_capture_fallback):
@@ -747,6 +750,7 @@ class ContainerDriver:
             disk_free_bytes_min=DISK_FREE_BYTES_MIN,
             outbound_preambles=tuple(line for line, _ in routes),
             helper_image=helper_image,
+            image_ids=image_ids,
             is_mounted=is_mounted,
             direct_egress=direct_egress,
             proxy_variables=proxy_variables,

@@ -19,15 +19,17 @@ import http.client
 import os
 import platform
 import re
+import secrets
 import shutil
 import signal
 import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, aclosing, closing, suppress
+from contextlib import ExitStack, aclosing, closing, contextmanager, suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 from urllib.parse import quote
@@ -36,10 +38,11 @@ import msgspec
 
 from colla.environments.cgroups import CONTROLLERS
 from colla.environments.container.image import ContainerImage
+from colla.environments.container.image_check import find_changed_file
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory, kill_tree, make_error
 from colla.files.atomic_file import write_atomically
-from colla.host.engine_images import LIVE_CONTAINER_STATES, get_image_prefix
+from colla.host.engine_images import LIVE_CONTAINER_STATES, get_image_prefix, get_image_suffix
 from colla.http.head import HEAD_END, encode_head, parse_status
 from colla.model.errors import DECODE_ERRORS
 from colla.model.service import HealthCheck, LimitName
@@ -73,6 +76,8 @@ PODMAN_DIRECTORIES: Final = tuple(
     )
 )
 """The directories besides PATH in which Podman looks for its helper programs."""
+_LOAD_FAILURE: Final = re.compile(rb'"(?:message":|stream":(?="Error unpacking))("(?:[^"\\]|\\.)*")')
+"""How Docker reports that a load has failed after its response has begun."""
 _LIMITS: Final[dict[LimitName, str]] = {
     "memory_bytes": "MemoryLimit",
     "cpus": "CpuCfsQuota",
@@ -161,6 +166,13 @@ class ContainerEngine:
         Raises:
             EnvironmentCallError: As `call`.
         """
+        with self._open_response(method, path, body, archive) as response:
+            return response.headers, response.read(bytes_max)
+
+    @contextmanager
+    def _open_response(
+        self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None
+    ) -> Iterator[http.client.HTTPResponse]:
         kind = "application/x-tar" if archive else "application/json"
         content = archive or (None if body is None else msgspec.json.encode(body))
         try:
@@ -170,7 +182,14 @@ class ContainerEngine:
                 connection.sock.connect(self.url.removeprefix(UNIX))
                 connection.request(method, path, content, {"Content-Type": kind})
                 response = connection.getresponse()
-                data = response.read(bytes_max)
+                if response.status >= 400:
+                    reason = _parse_error_message(response.read())
+                    raise make_error(
+                        "engine_lacks" if response.status == 404 else "engine_refused",
+                        f"The container engine rejected the request: {reason}.",
+                        "Run `podman info` or `docker info` as the node's user to check the engine.",
+                    )
+                yield response
         except (OSError, http.client.HTTPException) as error:
             raise make_error(
                 "engine_failed",
@@ -178,14 +197,6 @@ class ContainerEngine:
                 "Check that Podman or Docker is running on this node.",
                 retryable=True,
             ) from error
-        if response.status >= 400:
-            code = "engine_lacks" if response.status == 404 else "engine_refused"
-            raise make_error(
-                code,
-                f"The container engine rejected the request: {_parse_error_message(data)}.",
-                "Run `podman info` or `docker info` as the node's user to check the engine.",
-            )
-        return response.headers, data
 
     def stat_path(self, url: str) -> dict[str, Any] | None:
         """Return the `mode`, `size` and `linkTarget` of the file that an archive URL names, or None."""
@@ -235,8 +246,20 @@ class ContainerEngine:
                 raise
             return None
 
-    def load(self, image: ContainerImage, scratch: Path, name: str) -> None:
-        """Load an image into Podman or Docker, like `docker load`, unless the engine already has it.
+    def inspect_image(self, image: ContainerImage) -> Any:
+        """Return the engine's description of an image, with the `Id` by which it knows that, or None."""
+        if present := self.get_or_none(f"/images/{image.id}/json"):
+            return present
+        # Docker's containerd store knows an image only by its tags and by a manifest that it writes itself.
+        pattern = f"{get_image_prefix()}*:*{get_image_suffix(image.id)}"
+        wanted = quote(msgspec.json.encode({"reference": [pattern]}))
+        for listed in self.call("GET", f"/images/json?filters={wanted}"):
+            if any(fnmatchcase(tag, pattern) for tag in listed.get("RepoTags") or ()):
+                return self.get_or_none(f"/images/{listed['Id']}/json")
+        return None
+
+    def load(self, image: ContainerImage, scratch: Path, name: str) -> str:
+        """Load an image like `docker load`, unless the engine has it, and return the engine's ID of it.
 
         The image gets the tag `name`, unless it is one that colla did not load (see
         `colla.host.engine_images`). It is first verified and packed into a temporary archive in the directory
@@ -247,18 +270,20 @@ class ContainerEngine:
         if image.architecture and image.architecture != wanted:
             text = f"The image is built for {image.architecture}, but this node is {wanted}."
             raise make_error("image_other_architecture", text, "Build it for this architecture too.")
-        if present := self.get_or_none(f"/images/{image.id}/json"):
+        if present := self.inspect_image(image):
             tags = present.get("RepoTags") or ()
             if name not in tags and any(tag.startswith(get_image_prefix()) for tag in tags):
                 repository, _, tag = name.rpartition(":")
-                self.call("POST", f"/images/{image.id}/tag?repo={quote(repository)}&tag={tag}")
-            return
+                self.call("POST", f"/images/{present['Id']}/tag?repo={quote(repository)}&tag={tag}")
+            return str(present["Id"])
         with tempfile.TemporaryFile(dir=scratch) as file:
             image.write_archive(file, name)
             file.seek(0)
             try:
-                self.call("POST", "/images/load", archive=file)
-                self.call("GET", f"/images/{image.id}/json")
+                if failure := _LOAD_FAILURE.search(self.request("POST", "/images/load", archive=file)[1]):
+                    self.remove_tag(name)  # The containerd store keeps an image that it could not unpack.
+                    raise make_error("engine_refused", f"{msgspec.json.decode(failure[1]).strip()}.", "")
+                loaded = self.call("GET", f"/images/{name or image.id}/json")
             except EnvironmentCallError as error:
                 if error.retryable:
                     raise
@@ -270,33 +295,52 @@ class ContainerEngine:
         # After a power cut, Podman can list a recently loaded image whose programs no longer run. This user
         # may be unable to open the engine's storage, which rules out `syncfs`.
         os.sync()
+        return str(loaded["Id"])
 
     def repair(self, image: ContainerImage, scratch: Path, name: str) -> None:
-        """Load an image again if the engine's copy is damaged. The arguments are those of `load`.
+        """Load an image again if the engine's copy is damaged. `scratch` is the runtime directory.
 
         Raises:
             EnvironmentCallError: It stays damaged, because a container or another image holds its layers.
         """
-        present = self.get_or_none(f"/images/{image.id}/json")
-        if not present or not self._find_damage(image):
+        present = self.inspect_image(image)
+        if not present or not self._find_damage(image, present["Id"], scratch):
             return
         for tag in present.get("RepoTags") or ():
             if tag.startswith(get_image_prefix()):
                 self.remove_tag(tag)
-        self.load(image, scratch, name)
-        if damage := self._find_damage(image):
+        if damage := self._find_damage(image, self.load(image, scratch, name), scratch):
             hint = "Remove it, and the images that share its layers, with `podman rmi` or `docker rmi`."
-            raise make_error("image_not_loaded", f"The image {image.id[:19]} is damaged. {damage}", hint)
+            raise make_error("image_not_loaded", f"The image {present['Id'][:19]} is damaged. {damage}", hint)
 
-    def _find_damage(self, image: ContainerImage) -> str:
-        """Return why the image cannot be exported, or "". An export checks each file before it responds."""
+    def _find_damage(self, image: ContainerImage, engine_id: str, runtime: Path) -> str:
+        """Return what is wrong with the engine's copy of an image, or ""."""
         try:
-            self.request("GET", f"/images/{image.id}/get", bytes_max=4096)
+            if engine_id == image.id:  # These stores check each file before they respond to an export.
+                self.request("GET", f"/images/{engine_id}/get", bytes_max=4096)
+            elif changed := self._find_changed_file(image, engine_id, runtime):
+                return f"Its file {changed!r} has changed."
         except EnvironmentCallError as error:
             if error.retryable:
                 raise
             return error.message
         return ""
+
+    def _find_changed_file(self, image: ContainerImage, engine_id: str, runtime: Path) -> str:
+        """Read the unpacked files through a container that never starts. containerd does not check them."""
+        job = secrets.token_hex(16)
+        name = helper_name(job, "check")
+        # Without a mount in their place, Docker would copy the volumes that the image declares.
+        host = {"NetworkMode": "none", "Tmpfs": dict.fromkeys(image.volumes, "")}
+        # With this label, the node removes the container as a leftover if the power fails meanwhile.
+        ContainerEngine(self.url, str(RuntimeDirectory(runtime).replicas / job)).create(
+            name, {"Image": engine_id, "Entrypoint": ["none"], "Labels": {LABEL: job}, "HostConfig": host}
+        )
+        try:
+            with self._open_response("GET", f"/containers/{name}/export") as exported:
+                return find_changed_file(image, exported)
+        finally:
+            self.remove(name)
 
     def remove_tag(self, name: str) -> None:
         """Remove one of colla's image tags if it exists, and the image unless it has another tag."""

@@ -109,7 +109,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
     """A container image that is stored as a directory in the layout of `docker save`, with its settings.
 
     Attributes:
-        id: The hash of its configuration, by which Docker and Podman know it.
+        id: The hash of its configuration, by which Podman and Docker's older store know it.
         files: The relative paths of the configuration and then the layers, lowest first.
         ports: The TCP ports that the image exposes.
         volumes: The image's `VOLUME` paths.

@@ -104,6 +104,8 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     outbound_preambles: tuple[str, ...]
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""
+    image_ids: dict[str, str] = {}
+    """The engine's ID of each of the service's images, by `ContainerImage.id`."""
     is_mounted: bool = False
     """Whether the containers get their volume from a mount of the node's store."""
     direct_egress: dict[str, str] = {}

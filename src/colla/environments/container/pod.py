@@ -270,6 +270,8 @@ class PodContainer:
             with suppress(FileNotFoundError, ProcessLookupError):  # On Docker, it may already have exited.
                 self.cgroups = processes.ContainerCgroups(found.pid, info["Id"])
                 self.init_process = found
+                if self.pod.docker and not upper:  # Docker does not report it with the containerd store.
+                    self.writable_layer = processes.find_writable_layer(found.pid)
 
     async def _copy_output(self, reader: asyncio.StreamReader) -> None:
         rests = {1: b"", 2: b""}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import socket
 import subprocess
 from collections.abc import Iterable
@@ -146,3 +147,13 @@ def set_frozen(freezer: Path, frozen: bool) -> bool:
         if error.errno != errno.ENODEV and freezer.exists():
             raise
         return True
+
+
+def find_writable_layer(pid: int) -> Path | None:
+    """Return the upper directory of a process's root, or None if that is not an overlay. Raises `OSError`."""
+    for line in Path(f"/proc/{pid}/mounts").read_bytes().splitlines():
+        _, target, kind, options, *_ = line.split(b" ")
+        # A backslash escapes a character of the path, which is rare enough to be left to the engine.
+        if (target, kind) == (b"/", b"overlay") and (found := re.search(rb",upperdir=(/[^,\\]+),", options)):
+            return Path(os.fsdecode(found[1]))
+    return None
