@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -36,9 +36,14 @@ _FROM: Final = re.compile(
 )
 _COPY_FROM: Final = re.compile(r"^([ \t]*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
 _STAGE: Final = re.compile(r"^[ \t]*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
-_NO_CONNECTION: Final = re.compile(r"dial tcp|toomanyrequests|rate limit|timeout|unauthorized|denied")
+_PASSING_FAILURE: Final = re.compile(r"dial tcp|toomanyrequests|rate limit|timeout")
+_NO_CONNECTION: Final = re.compile(rf"{_PASSING_FAILURE.pattern}|unauthorized|denied")
+_PLATFORM_NOT_SAVED: Final = re.compile(r"no suitable export target|content digest \S+ not found")
 _FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
-_OTHER_ARCHITECTURE: Final = re.compile("no image found in|no matching manifest", re.IGNORECASE)
+_OTHER_ARCHITECTURE: Final = re.compile(
+    "no image found in|no match(ing manifest| for platform)|(match|provide) the specified platform",
+    re.IGNORECASE,
+)
 _HINTS: Final = (
     (
         "toomanyrequests|rate limit",
@@ -50,6 +55,15 @@ _HINTS: Final = (
     ("no space left", "Free disk space, for example with `{engine} image prune`."),
     ("", "Check that this machine can reach the registry: `{engine} pull {name}`."),
 )
+
+
+class _LocalImage(NamedTuple):
+    id: str
+    platform: str
+    tags: str
+
+    def is_built_as(self, name: str) -> bool:
+        return f"localhost/{name.removeprefix('localhost/')}" in self.tags
 
 
 class _ImageIndexEntry(msgspec.Struct):
@@ -82,13 +96,13 @@ def qualify_image_name(name: str) -> str:
 def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> str:
     """Pull a container image with Podman or Docker, and unpack it into the new `directory`. This blocks.
 
-    An image that is already present is not pulled again, unless its tag is `latest` or missing or `platform`
-    is given. A locally built image is never pulled. If the pull fails, a local image of the right platform
-    is used.
+    An image that is already present for the platform is not pulled again, unless its tag is `latest` or
+    missing. A locally built image is never pulled. If the pull fails, a local image of the right platform is
+    used.
 
     Args:
         report: Receives progress messages.
-        platform: The platform to pull, such as `linux/arm64`, or "" for the default.
+        platform: The platform to get, such as `linux/arm64`, or "" for the engine's choice.
 
     Returns:
         The engine's reference to the image.
@@ -99,26 +113,56 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     _check_image_name(name)
     engine = _engine()
     full = qualify_image_name(name)
-    inspect_format = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
-    missing, output = _run([engine, "image", "inspect", "--format", inspect_format, name])
-    local_image = (
-        "" if missing or not _matches_platform(output[-1].split()[1], platform) else output[-1].split()[0]
-    )
-    built_locally = bool(local_image) and f"localhost/{name.removeprefix('localhost/')}" in output[-1]
+    local = _inspect_image(engine, name)
+    fits = local is not None and _matches_platform(local.platform, platform)
     is_floating_tag = name.endswith(":latest") or ":" not in name.rpartition("/")[2]
-    if not local_image or ((is_floating_tag or platform) and not built_locally):
+    # Docker refuses to pull a second platform under one digest, so `_export_platform` gets that.
+    is_fixed = local is not None and ("@" in name or local.is_built_as(name))
+    is_pulled = False
+    if not is_fixed and (is_floating_tag or not fits):
         report(f"Fetching {full}")
         failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
-        if failed and not local_image:
+        if not failed:
+            local = _inspect_image(engine, full)
+            is_pulled = True
+        elif local is None or (not fits and _PASSING_FAILURE.search(output[-1])):
             raise _not_pulled_error(engine, name, output[-1])
-        if failed:
+        elif fits:
             report(f"Could not pull a newer {name}, so the local image is used.")
-        else:
-            local_image = full
-    _export_image(engine, local_image, directory, report)
-    if reference := _find_pinned_reference(engine, name, local_image):
+    if local is None:
+        raise _not_pulled_error(engine, name, "it was removed at once")
+    if _read_architecture(platform):
+        try:
+            _export_platform(engine, name, local.id, platform, directory, report)
+        except CollaError as error:
+            if error.code != "image_other_architecture":
+                raise
+            text = f"The image {name} is not available for {platform}. {error.message}"
+            raise CollaError(error.code, text, "Choose another tag, or build it for that platform.") from None
+    else:
+        _export_image(engine, local.id, directory, report)
+    reference = _find_pinned_reference(engine, name, local.id)
+    if reference and ("@" in name or is_pulled or _is_in_registry(engine, reference, platform)):
         (directory / PINNED_REFERENCE_FILE).write_text(reference, "ascii")
-    return local_image
+    return local.id
+
+
+def _inspect_image(engine: str, name: str) -> _LocalImage | None:
+    columns = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
+    missing, output = _run([engine, "image", "inspect", "--format", columns, name])
+    return None if missing else _LocalImage(*output[-1].split(maxsplit=2))
+
+
+def _has_containerd_store(engine: str) -> bool:
+    """Return whether the engine is Docker with the store in which one image holds several platforms."""
+    status = [engine, "info", "--format", "{{.DriverStatus}}"]
+    return engine == "docker" and any("io.containerd.snapshotter" in line for line in _run(status)[1])
+
+
+def _is_in_registry(engine: str, reference: str, platform: str) -> bool:
+    """Return whether a local image's digest is a registry's. The containerd store gives one to any build."""
+    pull = [engine, "pull", *_format_option("platform", platform), reference]
+    return not _has_containerd_store(engine) or not _run(pull)[0]
 
 
 def check_registry(name: str) -> None:
@@ -159,7 +203,7 @@ def _not_pulled_error(engine: str, name: str, last_line: str) -> CollaError:
 def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> None:
     """Pull the image to which a tag now points, whatever the engine already has. This blocks.
 
-    An image below `localhost/` has no registry and stays as it is.
+    An image below `localhost/` has no registry and stays as it is, like one that is present by its digest.
 
     Raises:
         CollaError: `bad_image`, `no_engine`, `image_other_architecture` or `image_not_pulled`.
@@ -167,7 +211,7 @@ def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> No
     _check_image_name(name)
     engine = _engine()
     full = qualify_image_name(name)
-    if not full.startswith("localhost/"):
+    if not full.startswith("localhost/") and not ("@" in name and _inspect_image(engine, full)):
         report(f"Checking {full}")
         failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
         if failed:
@@ -252,7 +296,15 @@ def pull_same_release(
     Raises:
         CollaError: `image_other_architecture` if there is no such image, or `image_not_pulled`.
     """
-    engine = _engine()
+    _export_platform(_engine(), name, image, f"linux/{architecture}", directory, report)
+
+
+def _export_platform(
+    engine: str, name: str, image: str, platform: str, directory: Path, report: ProgressReporter
+) -> None:
+    if _export_if_present(engine, image, platform, directory, report):
+        return
+    architecture = _read_architecture(platform)
     why = "It was built on this computer."
     for reference in _list_repository_digests(engine, name, image):
         if reference.startswith("localhost/"):
@@ -272,6 +324,29 @@ def pull_same_release(
             _export_image(engine, wanted, directory, report)
             return
     raise CollaError("image_other_architecture", why)
+
+
+def _export_if_present(
+    engine: str, image: str, platform: str, directory: Path, report: ProgressReporter
+) -> bool:
+    """Unpack a local image if the engine has it for `platform` and can save that. Return whether it did."""
+    local = _inspect_image(engine, image)
+    if not (_can_save_platform(engine) or (local and _matches_platform(local.platform, platform))):
+        return False
+    try:
+        _export_image(engine, image, directory, report, platform)
+    except CollaError as error:
+        if not _PLATFORM_NOT_SAVED.search(error.message):
+            raise
+        return False
+    return True
+
+
+def _can_save_platform(engine: str) -> bool:
+    """Return whether `save` needs `--platform` and has it. Docker added it in version 28."""
+    return _has_containerd_store(engine) and any(
+        "--platform" in line for line in _run([engine, "save", "--help"])[1]
+    )
 
 
 def find_repository(name: str) -> str:
@@ -298,8 +373,13 @@ def _find_in_index(text: str, architecture: str) -> str:
 
 def _matches_platform(image_platform: str, platform: str) -> bool:
     """Return whether an image fits a platform, as `linux/arm64` fits `linux/arm64/v8`, `aarch64` or none."""
+    return _read_architecture(platform) in ("", image_platform.partition("/")[2])
+
+
+def _read_architecture(platform: str) -> str:
+    """Return the processor in a platform such as `linux/arm64/v8` or `aarch64`, or "" if it names none."""
     parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
-    return platform in ("", "linux") or image_platform.partition("/")[2] in parts
+    return next((part for part in parts if part != "linux"), "")
 
 
 def build_image(
@@ -332,14 +412,12 @@ def build_image(
     repository = engine_images.get_build_repository(
         repr((recipe.resolve(), context.resolve(), target, platform))
     )
-    tag = str(int(time.time()))
+    image = f"{repository}:{int(time.time())}"
     with tempfile.TemporaryDirectory(prefix="colla-build-") as scratch:
-        id_file = Path(scratch) / "id"
         command = [
             engine,
             "build",
-            f"--iidfile={id_file}",
-            f"--tag={repository}:{tag}",
+            f"--tag={image}",
             *_format_option("target", target),
             *_format_option("platform", platform),
         ]
@@ -352,16 +430,17 @@ def build_image(
             command.append("--format=docker")
         command += [f"--file={used}", str(context.absolute())]
         failed, output = _run(command, report)
-        # Podman 4 takes the steps after `FROM scratch` from its cache, even for another architecture.
-        if not failed and any(found[2] == "scratch" for found in _FROM.finditer(text)):
-            inspect = [engine, "image", "inspect", "--format", "{{.Os}}/{{.Architecture}}"]
-            built_for = _run([*inspect, id_file.read_text().strip()])[1][-1]
-            if not _matches_platform(built_for, platform or get_local_platform().replace("-", "/")):
-                failed, output = _run([*command[:2], "--no-cache", *command[2:]], report)
+        # An engine may take a cached step or a base image of another architecture, from an earlier deploy.
+        if not failed and "--platform=linux/" not in text:
+            built = _inspect_image(engine, image)
+            wanted = platform or f"linux/{_read_architecture(get_local_platform().partition('-')[2])}"
+            if built and not _matches_platform(built.platform, wanted):
+                afresh = ["--no-cache", *_format_option("platform", "" if platform else wanted)]
+                failed, output = _run([*command[:2], *afresh, *command[2:]], report)
         if failed:
             text = "\n  ".join([f"The build of {recipe} failed:", *output])
             raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")
-        _export_image(engine, id_file.read_text().strip(), directory, report)
+        _export_image(engine, image, directory, report, platform)
 
 
 def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
@@ -402,12 +481,15 @@ def _format_option(name: str, value: str) -> list[str]:
     return [f"--{name}={value}"] if value else []
 
 
-def _export_image(engine: str, image: str, directory: Path, report: ProgressReporter) -> None:
+def _export_image(
+    engine: str, image: str, directory: Path, report: ProgressReporter, platform: str = ""
+) -> None:
+    option = [f"--platform={platform}"] if _read_architecture(platform) and _can_save_platform(engine) else []
     report("Packing the image")  # Otherwise the last line of the engine, a bare ID, would stay on display.
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         archive = Path(scratch) / "image.tar"
-        failed, output = _run([engine, "save", f"--output={archive}", image])
+        failed, output = _run([engine, "save", *option, f"--output={archive}", image])
         if failed:
             text = f"{engine} could not export the image: {output[-1]}"
             raise CollaError("bad_image", text, f"Check that there is free space in {directory.parent}.")

@@ -42,8 +42,10 @@ def pull_variants(
         CollaError: As `engine.pull_image`, if the image exists for none of the platforms.
     """
     first, *others = platforms or [get_node_platform().name]
+    # The engine's image of that name may be for another platform, which an earlier deploy asked for.
+    wanted = f"linux/{IMAGE_ARCHITECTURES[first]}" if platforms else ""
     try:
-        pulled = engine.pull_image(name, directory, report, _format_engine_platform(first))
+        pulled = engine.pull_image(name, directory, report, wanted)
     except CollaError as error:
         if not others or error.code != "image_other_architecture":
             raise
@@ -125,7 +127,7 @@ def _check_variant(what: str, variant: Path, platform: str) -> None:
 
 
 def _format_engine_platform(platform: str) -> str:
-    """Return the engine's name for a platform, or "" for this machine's, so that a local image is used."""
+    """Return the engine's name for a platform, or "" for this machine's."""
     return "" if platform == get_node_platform().name else f"linux/{IMAGE_ARCHITECTURES[platform]}"
 
 
