@@ -92,6 +92,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--part", choices=PARTS, help="run only this part of the nightly tier, and fail on unexpected skips"
     )
+    parser.addoption("--fail-on-skip", action="store_true", help="fail on unexpected skips, as --part does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -101,7 +102,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # The requirement is for this run as a whole, not for its workers or for a pytest that a test starts.
     if os.environ.pop("COLLA_REQUIRE_PARTITION", ""):
         config.pluginmanager.register(PartitionSkipCheck(), "partition-skips")
-    if config.getoption("--part") and not hasattr(config, "workerinput"):
+    fails_on_skip = config.getoption("--part") or config.getoption("--fail-on-skip")
+    if fails_on_skip and not hasattr(config, "workerinput"):
         config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import grp
 import json
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -18,6 +19,8 @@ from colla.environments.container.engine import ContainerEngine
 from support.waiting import eventually
 
 MODES = ("plain", "remap", "rootless")
+STORE_VARIABLE = "COLLA_TEST_DOCKER_STORE"
+"""Set to `containerd` for the image store that is the default since Docker 29."""
 PATH = "/usr/sbin:/usr/bin"
 ROOTLESS_SCRIPT = Path("/usr/share/docker.io/contrib/dockerd-rootless.sh")
 # Docker and containerd write to these directories whatever their options say. Only root may open the
@@ -78,10 +81,14 @@ class DockerDaemon:
         await eventually(responds, "Docker responds")
 
     @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
+    @property
     def network_prefix(self) -> list[str]:
         """Starts a command in the network namespace in which a daemon that runs as root publishes ports."""
-        assert self._process is not None
-        return ["nsenter", f"--net=/proc/{self._process.pid}/ns/net"]
+        return ["nsenter", f"--net=/proc/{self.pid}/ns/net"]
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         run = self._home / "docker-run"
@@ -90,12 +97,16 @@ class DockerDaemon:
             directory.mkdir(exist_ok=True)
         name = (self._home / "subuid").read_text().partition(":")[0]
         (self._home / "group").write_text(f"{Path('/etc/group').read_text()}{name}:x:{self._user}:\n")
-        settings = {
+        settings: dict[str, object] = {
             "data-root": str(self._directory / "data"),
-            "deprecated-key-path": str(self._directory / "key.json"),
             "hosts": [self.engine.url],
             "cgroup-parent": f"/{self._cgroup}",
         } | ({"userns-remap": name} if self.mode == "remap" else {})
+        settings["features"] = {"containerd-snapshotter": os.environ.get(STORE_VARIABLE) == "containerd"}
+        if subprocess.check_output(["dockerd", "--version"], env={"PATH": PATH}).startswith(
+            b"Docker version 20."
+        ):
+            settings["deprecated-key-path"] = str(self._directory / "key.json")
         (self._home / "daemon.json").write_text(json.dumps(settings))
         words = [
             "env",

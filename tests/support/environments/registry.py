@@ -12,6 +12,8 @@ import io
 import json
 import platform
 import shutil
+import ssl
+import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -59,6 +61,11 @@ if [ ! -d /var/lib/mysql/mysql ]; then
     SET PASSWORD = PASSWORD('${{MYSQL_ROOT_PASSWORD:?}}')"
   kill $!; wait
 fi
+"""
+REDIS = f"""
+OWN=/data; [ "${{1#-}}" = "$1" ] || set -- redis-server "$@"
+{AS_ITS_USER}
+set -- "$@" --protected-mode no
 """
 GITEA = f"""
 OWN="/data/gitea /data/git"; export HOME=/data/git USER=gitea GITEA_WORK_DIR=/data/gitea
@@ -127,7 +134,7 @@ IMAGES: dict[str, dict[str, Any]] = {
         "files": {"etc/mysql/my.cnf": "[mariadbd]\nskip-name-resolve\n"},
     },
     "redis": {
-        "script": f'OWN=/data {AS_ITS_USER} set -- "$@" --protected-mode no',
+        "script": REDIS,
         "Cmd": ["redis-server"], "port": 6379,
         "Volumes": {"/data": {}}, "WorkingDir": "/data",
     },
@@ -243,7 +250,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
     """The subset of the OCI distribution specification that pulling an image needs."""
 
     def handle(self) -> None:
-        if self.rfile.peek(1)[:1] == b"G":  # Engines try TLS first.
+        if self.rfile.peek(1)[:1] in (b"G", b"H"):  # Engines try TLS first.
             super().handle()
 
     def do_GET(self) -> None:
@@ -264,9 +271,15 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         self.send_response(status)
         kind = "index" if isinstance(blob, bytes) and b'"manifests"' in blob[:200] else "manifest"
         self.send_header("Content-Type", f"{MEDIA}{kind}.v1+json" if status == 200 else "application/json")
-        self.end_headers()
         with _open_blob(blob) as file:
-            shutil.copyfileobj(file, self.wfile)
+            self.send_header("Content-Length", str(file.seek(0, io.SEEK_END)))
+            self.end_headers()
+            file.seek(0)
+            if self.command == "GET":
+                shutil.copyfileobj(file, self.wfile)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
 
     def log_message(self, *_: object) -> None:
         """Suppress request logging."""
@@ -282,5 +295,27 @@ def registry(directory: Path) -> Iterator[dict[str, str]]:
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()
         try:
             yield {"CONTAINERS_REGISTRIES_CONF": str(path)}
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def secure_registry(directory: Path) -> Iterator[str]:
+    """Run the registry with TLS, which `docker manifest` needs, and yield its address.
+
+    Docker accepts any certificate from a loopback address.
+    """
+    path = directory / "registry.pem"
+    options = ["-newkey=ec", "-pkeyopt=ec_paramgen_curve:P-256", "-nodes", "-subj=/CN=registry"]
+    subprocess.run(
+        ["openssl", "req", "-x509", *options, "-keyout", path, "-out", path], check=True, capture_output=True
+    )
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), _RegistryHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()

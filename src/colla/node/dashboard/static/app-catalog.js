@@ -80,7 +80,8 @@ export function AppCatalog() {
       <form onSubmit=${handleSubmit(form => addSource(form.elements.source.value.trim()))}>
         <label>
           ${labels.sourceUrl}
-          <input name="source" inputmode="url" placeholder="https://…/service-templates-latest.json" required />
+          <input name="source" inputmode="url"
+            placeholder="https://…/service-templates-latest.json" required />
         </label>
         <button disabled=${busy}>${busy ? texts.loading : labels.submitSource}</button>
       </form>
