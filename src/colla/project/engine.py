@@ -309,6 +309,11 @@ def _export_platform(
     for reference in _list_repository_digests(engine, name, image):
         if reference.startswith("localhost/"):
             break
+        if _can_save_platform(engine):  # That store adds a platform to an image, also through a mirror.
+            report(f"Fetching {name} for {architecture}")
+            failed = _run([engine, "pull", f"--platform={platform}", reference], report)[0]
+            if not failed and _export_if_present(engine, image, platform, directory, report):
+                return
         done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
         if done.returncode and _NO_CONNECTION.search(done.stderr):
             why = f"Its registry could not be asked: {done.stderr.strip()}"
