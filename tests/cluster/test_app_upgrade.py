@@ -414,9 +414,9 @@ async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
     )
 
 
-def extract_earlier_recipes(directory: Path) -> None:
+def extract_earlier_recipes(directory: Path, commit: str = EARLIER_COMMIT) -> None:
     checkout = Path(__file__).parents[2]
-    archive = subprocess.check_output(["git", "archive", f"{EARLIER_COMMIT}:src/colla/recipes"], cwd=checkout)
+    archive = subprocess.check_output(["git", "archive", f"{commit}:src/colla/recipes"], cwd=checkout)
     directory.mkdir()
     subprocess.run(["tar", "--extract"], input=archive, cwd=directory, check=True)
 
@@ -428,6 +428,30 @@ async def add_wiki_page(url: str, title: str, text: str) -> None:
         fields = {"csrfmiddlewaretoken": token, "title": title, "slug": title.lower(), "content": text}
         async with session.post(f"{url}_create/", data=fields) as page:
             assert page.url.path == f"/{title.lower()}/", await page.text()
+
+
+@needs_bubblewrap
+async def test_the_calendar_of_the_last_release_keeps_everything(attic: RealNode, tmp_path: Path) -> None:
+    await asyncio.to_thread(extract_earlier_recipes, tmp_path / "recipes", "982774a1")
+    await run_with_recipes(attic, tmp_path / "recipes", "app", "install", "calendar")
+    calendar = await connect_drive(attic, "calendar")
+    series = b"RRULE:FREQ=WEEKLY\r\nEXDATE:20300122T120000Z\r\nEND:VEVENT"
+    card = b"BEGIN:VCARD\r\nVERSION:3.0\r\nUID:jo\r\nFN:Jo Doe\r\nN:Doe;Jo;;;\r\nEND:VCARD\r\n"
+    await calendar.save("group/calendar/picnic.ics", EVENT.replace(b"END:VEVENT", series))
+    await calendar.save("group/club/", EVENT.replace(b"picnic", b"club"))
+    await calendar.save("group/contacts/jo.vcf", card)
+
+    async def read_all() -> list[bytes]:
+        """Return the collections, and the sync token that tells a phone that nothing has changed."""
+        query = b'<propfind xmlns="DAV:"><prop><sync-token/></prop></propfind>'
+        async with aiohttp.request("PROPFIND", f"{calendar.url}group/calendar/", data=query) as response:
+            (token,) = re.findall(rb"/sync/\w+", await response.read())
+        return [token, *[await calendar.read(f"group/{name}/") for name in ("calendar", "club", "contacts")]]
+
+    before = await read_all()
+    assert "Upgraded calendar." in (await attic.run_colla("app", "upgrade", "--yes")).output
+    assert await read_all() == before
+    assert (await calendar.read(".web/export")).count(b"SUMMARY:Picnic") == 2
 
 
 @needs_bubblewrap

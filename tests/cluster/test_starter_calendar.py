@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from playwright.async_api import Locator, Route
+from playwright.async_api import Locator, Route, expect
 from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
 from support.programs.recipe_process import RecipeProcess, run_recipe
 
@@ -89,6 +89,16 @@ class CalendarClient:
             f"SUMMARY:{name}\nDTSTAMP:20300101T000000Z\n{lines}\nEND:VEVENT\nEND:VCALENDAR\n"
         )
         assert (await self.send("PUT", f"/group/calendar/{name}.ics", data=text))[0] == status
+
+    async def import_file(self, content: str | bytes) -> list[str]:
+        """Return the title, the outcome and any reason for each entry."""
+        entries: list[dict[str, str]] = []
+        while True:
+            status, text = await self.send("POST", f"/.web/import?first={len(entries)}", data=content)
+            assert status == 200, text
+            entries += json.loads(text)["entries"]
+            if len(entries) == json.loads(text)["total"]:
+                return [f"{entry['title']}: {entry.get('reason', entry['outcome'])}" for entry in entries]
 
     async def read_lines(self, href: str) -> list[str]:
         text = (await self.send("GET", f"/group/calendar/{href}"))[1]
@@ -316,7 +326,6 @@ async def test_a_refused_change_stores_nothing(calendar: CalendarClient) -> None
     for fields in (
         build_times("03-19T18:00", "03-19T17:00"),
         build_repeat("FREQ=WEEKLY", until="2030-03-01"),
-        build_repeat("FREQ=DAILY", until="2130-03-01"),
         build_repeat("FREQ=SECONDLY"),
     ):
         await calendar.change(status=409, fields=fields)
@@ -483,11 +492,11 @@ async def test_an_event_from_another_zone_is_shown_and_edited_in_that_of_the_rea
 
 
 @needs_browser
-async def test_importing_a_calendar_asks_for_no_user_name(
+async def test_the_upload_of_radicales_page_imports_and_asks_for_no_user_name(
     app: RecipeProcess, calendar: CalendarClient, tmp_path: Path
 ) -> None:
     await calendar.put("choir", CHOIR)
-    exported = tmp_path / "club.ics"
+    exported = tmp_path / "calendar.ics"
     exported.write_text((await calendar.send("GET", "/group/calendar/"))[1].replace("choir", "club"))
 
     async def identify_by_cookie(route: Route) -> None:
@@ -507,10 +516,258 @@ async def test_importing_a_calendar_asks_for_no_user_name(
         assert (await probe.value).ok, "the page would ask for a name"
         await press(tab.get_by_title("Upload an addressbook or calendar"))
         await tab.get_by_label("File:").set_input_files(exported)
-        await press(browser.button("Upload"))
-        await browser.wait_for_text("Uploaded Successfully")
+        await browser.wait_for_text("Added 1 event.")
+        await tab.unroute_all()
+        await tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        await browser.check_accessibility("calendar-manage-import")
     assert "03-19 18:00Z club" in await calendar.list_dates()
-    assert (await calendar.send("DELETE", "/group/club/"))[0] == 200
+
+
+def build_event(name: str, lines: str, uid: str | None = None) -> str:
+    return f"BEGIN:VEVENT\nUID:{name if uid is None else uid}\nSUMMARY:{name}\n{lines}\nEND:VEVENT\n"
+
+
+def build_file(*parts: str) -> str:
+    return f"BEGIN:VCALENDAR\nVERSION:2.0\nPRODID:-//test//EN\n{''.join(parts)}END:VCALENDAR\n"
+
+
+def build_invitation(day: str) -> str:
+    return build_event("talk", f"RECURRENCE-ID:2030{day}T100000Z\nDTSTART:2030{day}T110000Z\nDURATION:PT1H")
+
+
+NOON = "DTSTART:20300320T120000Z"
+LUNCH = build_file(build_event("Büfett", NOON))
+OWN_ZONE = build_zone("Customized Time Zone", "FREQ=YEARLY;BYDAY=-1SU;BYMONTH=3")
+UNUSUAL_FILES: dict[str, tuple[str | bytes, list[str]]] = {
+    "byte-order-mark": ("\ufeff" + LUNCH, ["03-20 12:00Z Büfett"]),
+    "control-code": (LUNCH.replace("SUMMARY:", "SUMMARY:\v"), ["03-20 12:00Z Büfett"]),
+    "fold-in-a-letter": (LUNCH.encode().replace(b"\xc3", b"\xc3\r\n "), ["03-20 12:00Z Büfett"]),
+    "invitations": (
+        build_file(build_invitation("0305"), build_invitation("0312")),
+        ["03-05 11:00Z talk", "03-12 11:00Z talk"],
+    ),
+    "until-2099": (
+        build_file(build_event("a", "DTSTART:20300428T080000Z\nRRULE:FREQ=DAILY;UNTIL=20991231T000000Z")),
+        ["04-28 08:00Z a", "04-29 08:00Z a"],
+    ),
+    "until-that-day": (
+        build_file(build_event("a", f"{NOON}\nRRULE:FREQ=DAILY;BYDAY=WE, TH;UNTIL=20300320")),
+        ["03-20 12:00Z a"],
+    ),
+    "no-uid": (
+        build_file(build_event("a", NOON, ""), build_event("b", NOON, "")),
+        ["03-20 12:00Z a", "03-20 12:00Z b"],
+    ),
+    "one-uid": (
+        build_file(build_event("a", NOON, "1"), build_event("b", NOON, "1")),
+        ["03-20 12:00Z a", "03-20 12:00Z b"],
+    ),
+    "revisions": (
+        build_file(build_event("new", f"{NOON}\nSEQUENCE:2", "1"), build_event("old", NOON, "1")),
+        ["03-20 12:00Z new"],
+    ),
+    "windows-zone": (
+        build_file(build_event("a", "DTSTART;TZID=Eastern Standard Time:20300320T120000")),
+        ["03-20 16:00Z a"],
+    ),
+    "zone-of-the-file": (
+        build_file("X-WR-TIMEZONE:Asia/Tokyo\n", build_event("a", "DTSTART:20300320T120000")),
+        ["03-20 03:00Z a"],
+    ),
+    "two-zones-of-one-name": (
+        "".join(
+            build_file(build_event(name, "DTSTART;TZID=Customized Time Zone:20300320T120000"), zone)
+            for name, zone in (
+                ("a", OWN_ZONE),
+                ("b", OWN_ZONE.replace("+0200", "+0600").replace("+0100", "+0500")),
+            )
+        ),
+        ["03-20 07:00Z b", "03-20 11:00Z a"],
+    ),
+    "broken-alarm": (
+        build_file(build_event("a", f"{NOON}\nBEGIN:VALARM\nTRIGGER;VALUE=TIME:120000\nEND:VALARM")),
+        ["03-20 12:00Z a"],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", UNUSUAL_FILES)
+async def test_an_unusual_file_is_imported_once(calendar: CalendarClient, name: str) -> None:
+    content, dates = UNUSUAL_FILES[name]
+    await calendar.import_file(content)
+    assert await calendar.list_dates() == dates
+    exported = (await calendar.send("GET", "/.web/export"))[1]
+    for again in (content, exported):
+        assert {line.partition(": ")[2] for line in await calendar.import_file(again)} == {"present"}
+    for event in await calendar.list_events():
+        await calendar.send("DELETE", f"/group/calendar/{event['address']['href']}")
+    await calendar.import_file(exported)
+    assert await calendar.list_dates() == dates
+
+
+async def test_an_import_names_each_event_that_it_skips(calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    problems = {
+        "ended": (f"{NOON}\nRRULE:FREQ=DAILY;UNTIL=20300301T000000Z", "ends before its first date"),
+        "backward": (f"{NOON}\nDTEND:20300319T120000Z", "ends before it starts"),
+        "timeless": ("LOCATION:Hall", "no start"),
+        "garbled": ("DTSTART:tomorrow", "DTSTART is not valid"),
+        "nowhere": ("DTSTART;TZID=Atlantis:20300320T120000", "time zone 'Atlantis'"),
+        "tick": (f"{NOON}\nRRULE:FREQ=SECONDLY", "repeats too often"),
+        "latin": (f"{NOON}\nLOCATION:Küche", "not in UTF-8"),
+        "choir": (NOON, "another version"),
+    }
+    events = [build_event(name, lines) for name, (lines, _) in problems.items()]
+    content = build_file(*events, build_event("good", NOON), "BEGIN:VEVENT\nSUMMARY:cut\n").encode("cp1252")
+    *skipped, good, cut = await calendar.import_file(content)
+    for line, (name, (_, reason)) in zip(skipped, problems.items(), strict=True):
+        assert line.startswith(name) and reason in line
+    assert (good, cut) == ("good: added", "cut: its last line is missing from the file")
+    assert len(await calendar.list_dates()) == 5
+    status, text = await calendar.send("POST", "/.web/import", data=b"Subject,Start Date")
+    assert status == 409 and "not an iCalendar file" in text
+
+
+async def test_later_invitations_and_their_series_join_the_first(calendar: CalendarClient) -> None:
+    for day in ("0305", "0312", "0319"):
+        assert await calendar.import_file(build_file(build_invitation(day))) == ["talk: added"]
+    dates = ["03-05 11:00Z talk", "03-12 11:00Z talk", "03-19 11:00Z talk"]
+    assert await calendar.list_dates() == dates
+    await calendar.import_file(
+        build_file(build_event("talk", "DTSTART:20300305T100000Z\nRRULE:FREQ=WEEKLY;COUNT=4"))
+    )
+    assert await calendar.list_dates() == [*dates, "03-26 10:00Z talk"]
+
+
+async def test_a_series_beyond_the_limit_is_named_and_does_not_vanish(calendar: CalendarClient) -> None:
+    await calendar.put("pills", "DTSTART:20000101T080000Z\nRRULE:FREQ=DAILY;UNTIL=20991231T000000Z")
+    (event,) = await calendar.list_events()
+    assert "repeats too often" in event["problem"]
+
+
+@needs_browser
+async def test_the_page_imports_and_exports(
+    calendar: CalendarClient, phone: DashboardBrowser, tmp_path: Path
+) -> None:
+    ended = build_event("<b>Yoga</b>", f"{NOON}\nRRULE:FREQ=DAILY;UNTIL=20300301T000000Z")
+    file = tmp_path / "calendar.ics"
+    file.write_text(build_file(build_event("choir", CHOIR), ended), "utf-8-sig")
+    for result in ("Added 1 event.", "Added 0 events. 1 was already in the calendar."):
+        async with phone.tab.expect_file_chooser() as chooser:
+            await phone.button("Import").click()
+        await (await chooser.value).set_files(file)
+        await phone.wait_for_text(result)
+        await phone.wait_for_text("“<b>Yoga</b>” (20 Mar 2030): its repetition ends before its first date")
+        if "already" in result:
+            await phone.check_accessibility("calendar-import")
+        await phone.button("Close").click()
+        await expect(find_event(phone, "choir")).to_have_count(2)
+    async with phone.tab.expect_download() as download:
+        await phone.button("Export").click()
+    assert "SUMMARY:choir" in (await (await download.value).path()).read_text()
+
+    await phone.tab.route("**/import?*", lambda route: route.abort())
+    await phone.tab.locator("#files").set_input_files(file)
+    await expect(phone.tab.get_by_role("status")).to_have_text(re.compile("^The calendar did not answer"))
+
+
+@needs_browser
+async def test_only_all_day_events_look_so_and_canceled_ones_say_it(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    await calendar.put("party", "DTSTART;TZID=Europe/Berlin:20300322T220000\nDURATION:PT3H")
+    await calendar.put("call", "DTSTART;TZID=America/New_York:20300319T180000\nDURATION:PT2H")
+    await calendar.put("fair", "DTSTART;VALUE=DATE:20300321\nDTEND;VALUE=DATE:20300321")
+    await calendar.put("deadline", "DTSTART;TZID=Europe/Berlin:20300324T000000")
+    await calendar.put("picnic", "DTSTART:20300320T080000Z\nDURATION:PT2H\nSTATUS:CANCELLED")
+    await phone.tab.reload()
+    for view in ("Month", "Week", "List"):
+        await phone.button(view).click()
+        await wait_for_redraw(find_event(phone, "picnic"))
+        await expect(find_event(phone, "picnic")).to_contain_text("Canceled: picnic")
+        await expect(find_event(phone, "party").first).to_contain_text(re.compile("22:00 – (Sat )?01:00"))
+        assert await find_event(phone, "deadline").evaluate("element => element.offsetHeight") < 100
+        await phone.check_accessibility(f"calendar-times-{view}")
+    await expect(phone.tab.locator(".dhx_cal_agenda_event_line_time")).to_have_text(
+        ["Tue 23:00 – Wed 01:00"] * 2
+        + ["09:00 – 11:00", "All day"]
+        + ["Fri 22:00 – Sat 01:00"] * 2
+        + ["00:00"]
+    )
+
+
+@needs_browser
+async def test_changes_to_different_fields_are_combined(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    await calendar.put("choir", CHOIR)
+    await phone.tab.reload()
+    await edit(phone, "choir", 1, "Change only this date")
+    await calendar.change(fields={"notes": "Bring music.", **build_times("03-19T18:00", "03-19T20:00")})
+    await phone.fill({"Title": "Concert"})
+    await finish(phone)
+    assert (await calendar.list_dates())[:3] == [
+        "03-19 17:00Z choir",
+        "03-26 17:00Z Concert",
+        "04-02 16:00Z choir",
+    ]
+    assert (await calendar.read_lines("choir.ics")).count("DESCRIPTION:Bring music.") == 2
+
+
+@needs_browser
+async def test_a_conflict_keeps_what_was_typed(calendar: CalendarClient, phone: DashboardBrowser) -> None:
+    tab = phone.tab
+    await calendar.put("lunch", NOON)
+    await tab.reload()
+    await find_event(phone, "lunch").click()
+    await calendar.change(
+        fields={"title": "Brunch", "location": "Park", **build_times("03-20T11:00", "03-20T12:00")}
+    )
+    await phone.fill({"Title": "Picnic", "Notes": "Bring cups.", "Start time": "14:00"})
+    await phone.button("Save").click()
+    await phone.wait_for_text("Their title: “Brunch”")
+    await phone.wait_for_text("Their time: 20 Mar 2030, 11:00")
+    await phone.check_accessibility("calendar-conflict")
+    assert await calendar.list_dates() == ["03-20 10:00Z Brunch"]
+    await finish(phone)
+    assert await calendar.list_dates() == ["03-20 13:00Z Picnic"]
+    assert {"LOCATION:Park", "DESCRIPTION:Bring cups."} <= {*await calendar.read_lines("lunch.ics")}
+
+    await find_event(phone, "Picnic").click()
+    await calendar.change(fields={"location": "Beach"})
+    await phone.button("Delete").click()
+    await phone.wait_for_text("Check it before you delete it.")
+    await expect(tab.get_by_label("Place")).to_have_value("Beach")
+    await calendar.change(deleted=True)
+    await phone.fill({"Title": "Swim"})
+    await phone.button("Save").click()
+    await phone.wait_for_text("Save adds it as a new event.")
+    await finish(phone)
+    assert await calendar.list_dates() == ["03-20 13:00Z Swim"]
+
+
+@needs_browser
+async def test_a_second_visit_fetches_no_asset(app: RecipeProcess) -> None:
+    async with open_browser() as browser:
+        tab = browser.tab
+        await tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        for url in (app.url, "about:blank", app.url):
+            await tab.goto(url)
+        await browser.button("New event").wait_for()
+        sizes = await tab.evaluate(
+            "performance.getEntriesByType('resource').map(e => [e.name, e.transferSize])"
+        )
+    assets = {name: size for name, size in sizes if re.search(r"\.(js|css)\b", name)}
+    assert len(assets) >= 4 and not any(assets.values()), assets
+
+
+async def test_a_repeated_query_opens_no_event_again(app: RecipeProcess, calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    dates = await calendar.list_dates()
+    cache = app.log.parent / "data/collection-root/group/calendar/.Radicale.cache/item/choir.ics"
+    cache.unlink()
+    assert await calendar.list_dates() == dates
+    assert not cache.exists(), "Radicale writes this file whenever it reads the event and misses it"
 
 
 async def test_of_simultaneous_saves_only_the_stored_one_succeeds(calendar: CalendarClient) -> None:

@@ -164,7 +164,7 @@ async def look_at_calendar(browser: DashboardBrowser, url: str) -> None:
     await tab.goto(f"{url}.web/index.html")
     await tab.get_by_text("Picnic").wait_for()
     await tab.locator(".dhx_month_body").first.click()
-    await expect(tab.locator("dialog[open], header a, #add").filter(visible=True)).to_have_count(0)
+    await expect(tab.locator("dialog[open], header a, #import, #add").filter(visible=True)).to_have_count(0)
     await tab.get_by_text("Picnic").click()
     await browser.wait_for_text("Park")
     await expect(tab.locator("dialog[open] button").filter(visible=True)).to_have_text(["Close"])

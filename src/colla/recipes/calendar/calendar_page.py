@@ -1,48 +1,45 @@
-"""A Radicale plug-in that serves the calendar's page, and reads and changes events for it.
+"""A Radicale plug-in that serves the calendar's page, and reads, changes and imports events for it.
 
-Radicale's own page, which creates and imports calendars, stays at `/.web/index.html`, with
+Radicale's own page, which creates calendars and imports contacts, stays at `/.web/index.html`, with
 corrections for the keyboard and for screen readers.
 
 Invariants: a change is refused if someone else has changed the event since the page loaded it. An event that
-cannot be shown hides no other event, and deleting it does not evaluate it.
+cannot be shown hides no other event, and deleting it does not evaluate it. An import replaces no event.
 """
 
 import json
+import time
 from datetime import datetime
-from importlib.util import find_spec
-from pathlib import Path
+from hashlib import sha256
+from types import SimpleNamespace
+from typing import Any
 from urllib.parse import parse_qs
 from zoneinfo import ZoneInfo
 
 import icalendar
 import rule_limits
-import vobject
+from calendar_files import Entry, UnreadableError, combine, parse_entry, remove_extras, split_file
 from event_forms import ChangeRefusedError, EventSeries, parse_time
+from page_files import FILES, serve_file
 from radicale import httputils, item, storage
 from radicale.log import logger
+from radicale.types import WSGIResponse
 from radicale.web import internal
 from shared_login import is_read_only
 
-PAGE = Path(__file__).parent / "page"
-# Open Web Calendar is the package on PyPI that ships the scheduler. None of its Python code runs.
-SCHEDULER = Path(find_spec("open_web_calendar").origin).parent / "static"
-FILES = {
-    "/.web/": (PAGE / "index.html", "text/html"),
-    "/.web/icon.svg": (PAGE.parent / "icon.svg", "image/svg+xml"),
-    "/.web/page.js": (PAGE / "page.js", "text/javascript"),
-    "/.web/editor.js": (PAGE / "editor.js", "text/javascript"),
-    "/.web/manage.css": (PAGE / "manage.css", "text/css"),
-    "/.web/manage.js": (PAGE / "manage.js", "text/javascript"),
-    "/.web/scheduler.js": (SCHEDULER / "js/dhtmlx/dhtmlxscheduler.js", "text/javascript"),
-    "/.web/scheduler.css": (SCHEDULER / "css/dhtmlx/dhtmlxscheduler.css", "text/css"),
-}
-MANAGER = Path(internal.__file__).parent / "internal_data" / "index.html"
-MANAGER_ADDITIONS = '<link rel="stylesheet" href="manage.css"><script type="module" src="manage.js"></script>'
-POLICY = "default-src 'self' data:; script-src 'self'; style-src 'self' 'unsafe-inline'"
+IMPORT_BATCH_S = 4
+"""How long one request of an import holds the lock. The page then asks for the rest."""
 OCCURRENCES_PER_DAY_MAX = 6
 """How many occurrences of one event the page shows, on average over the days that it has requested."""
 
 rule_limits.install()
+
+
+class StaleChangeError(Exception):
+    """Someone else has changed the event. `current` has its `address` and `form`, unless it is gone."""
+
+    def __init__(self, current: dict[str, Any] | None) -> None:
+        self.current = current
 
 
 class Web(internal.Web):
@@ -51,21 +48,16 @@ class Web(internal.Web):
         self._storage = storage.load(configuration)
 
     def get(self, environ, base_prefix, path, user, *more):
-        if is_read_only(environ) and path == "/.web/":
-            page = FILES[path][0].read_text("utf-8").replace("<html", '<html class="read-only"', 1)
-            return build_response(page, "text/html")
         if is_read_only(environ) and path == "/.web/index.html":
             return httputils.redirect(f"{base_prefix}/.web/")
         if path in FILES:
-            file, kind = FILES[path]
-            return build_response(file.read_text("utf-8"), kind)
-        if path == "/.web/index.html":
-            page = MANAGER.read_text("utf-8").replace("<script", f"{MANAGER_ADDITIONS}<script", 1)
-            return build_response(page, "text/html")
-        if path != "/.web/events":
+            return serve_file(path, environ.get("QUERY_STRING", ""), is_read_only(environ))
+        if path not in ("/.web/events", "/.web/export"):
             return super().get(environ, base_prefix, path, user, *more)
         if not user:
             return httputils.NOT_ALLOWED
+        if path == "/.web/export":
+            return self._export(user)
         query = parse_qs(environ["QUERY_STRING"])
         start, end = (datetime.fromisoformat(query[name][0]) for name in ("start", "end"))
         zone = ZoneInfo(query.get("zone", ["UTC"])[0])
@@ -76,24 +68,80 @@ class Web(internal.Web):
                 for stored in calendar.get_all()
                 if stored.component_name == "VEVENT" and overlaps(stored, start, end)
             ]
-        events = [describe_event(stored, start, end, zone) for stored in found]
-        return (
-            200,
-            {"Content-Type": "application/json", "Cache-Control": "no-store"},
-            json.dumps(events),
-            None,
-        )
+        return build_json_response([describe_event(stored, start, end, zone) for stored in found])
 
     def post(self, environ, base_prefix, path, user, *more):
-        if not user or path != "/.web/events":
+        if not user or path not in ("/.web/events", "/.web/import"):
             return httputils.NOT_ALLOWED
-        change = json.loads(httputils.read_raw_request_body(self.configuration, environ))
+        body = httputils.read_raw_request_body(self.configuration, environ)
         try:
+            if path == "/.web/import":
+                (first,) = parse_qs(environ.get("QUERY_STRING", "")).get("first", ["0"])
+                return build_json_response(self._import_batch(user, body, int(first)))
             with self._storage.acquire_lock("w", user):
-                self._store_change(user, change)
-        except ChangeRefusedError as error:
+                self._store_change(user, json.loads(body))
+        except StaleChangeError as error:
+            return build_json_response(error.current, 409)
+        except (ChangeRefusedError, UnreadableError) as error:
             return 409, {"Content-Type": "text/plain"}, str(error), None
         return 204, {}, None, None
+
+    def _export(self, user: str) -> WSGIResponse:
+        """Return one file with all calendars that the page shows."""
+        with self._storage.acquire_lock("r", user):
+            items = [
+                stored for calendar in self._list_calendars(user).values() for stored in calendar.get_all()
+            ]
+        meta = {"D:displayname": "Group calendar"}
+        merged: Any = SimpleNamespace(tag="VCALENDAR", get_all=lambda: items, get_meta=meta.get)
+        headers = {"Content-Type": "text/calendar", "Cache-Control": "no-store"}
+        return 200, headers, storage.BaseCollection.serialize(merged), None
+
+    def _import_batch(self, user: str, content: bytes, first: int) -> dict[str, Any]:
+        """Import a file's entries from number `first` on, until the time is up, and describe each outcome."""
+        entries, is_complete = split_file(content)
+        outcomes = []
+        with self._storage.acquire_lock("w", user):
+            calendars = self._list_calendars(user)
+            default = choose_default(calendars, user)
+            known = {stored.uid: stored for calendar in calendars.values() for stored in calendar.get_all()}
+            deadline_s = time.monotonic() + IMPORT_BATCH_S
+            for entry in entries[first:]:
+                outcomes.append(entry.describe() | self._import_entry(entry, default, known))
+                if time.monotonic() > deadline_s:
+                    break
+        return {"entries": outcomes, "total": len(entries), "is_complete": is_complete}
+
+    def _import_entry(self, entry: Entry, default: Any, known: dict[str, Any]) -> dict[str, str]:
+        try:
+            parsed, omitted = parse_entry(entry)
+            try:
+                new = self._build_item(default, parsed)
+            except Exception:  # An alarm, a picture or an attachment is no reason to lose the event.
+                omitted += remove_extras(parsed)
+                new = self._build_item(default, parsed)
+            if stored := known.get(new.uid):
+                # Both have passed through Radicale, which writes some values in its own way.
+                combined = combine(
+                    *(icalendar.Calendar.from_ical(version.serialize()) for version in (stored, new))
+                )
+                if combined is None:
+                    return {"outcome": "present"}
+                new = self._build_item(stored.collection, combined)
+        except (UnreadableError, ChangeRefusedError) as error:
+            return {"outcome": "skipped", "reason": str(error).rstrip(".")}
+        except Exception as error:  # The libraries raise errors of many types for what a file can hold.
+            return {"outcome": "skipped", "reason": f"it is not valid iCalendar ({str(error)[:200]})"}
+        href = stored.href if stored else f"{sha256(new.uid.encode()).hexdigest()[:32]}.ics"
+        known[new.uid], _ = (stored.collection if stored else default).upload(href, new)
+        if new.component_name != "VEVENT":
+            return {"outcome": "task"}
+        if omitted:
+            return {
+                "outcome": "incomplete",
+                "reason": f"a detail was unusable. Left out: {', '.join(omitted)}",
+            }
+        return {"outcome": "added"}
 
     def _store_change(self, user, change):
         """Create, change or delete an event.
@@ -104,20 +152,20 @@ class Web(internal.Web):
                 has its `calendar`, `href` and `etag`, and a `recurrence_id` to affect only one occurrence.
         Raises:
             ChangeRefusedError: Nothing was stored.
+            StaleChangeError: Nothing was stored, because the `etag` is out of date.
         """
         calendars = self._list_calendars(user)
-        default = calendars.get(f"{user}/calendar") or next(iter(calendars.values()), None)
-        calendar = default if "uid" in change else calendars.get(change["calendar"])
-        if calendar is None:
-            raise ChangeRefusedError("There is no calendar for it. Create one under Manage calendars.")
         zone = ZoneInfo(change["zone"])
         if "uid" in change:
-            self._create_event(calendar, change["uid"], change["fields"], zone)
+            self._create_event(choose_default(calendars, user), change["uid"], change["fields"], zone)
             return
+        calendar = calendars.get(change["calendar"])
         href = change["href"]
-        stored = find_item(calendar, href)
-        if stored is None or stored.etag != change["etag"]:
-            raise ChangeRefusedError("Someone else has just changed this event. Open it again to see how.")
+        stored = calendar and find_item(calendar, href)
+        if stored is None:
+            raise StaleChangeError(None)
+        if stored.etag != change["etag"]:
+            raise StaleChangeError(describe_current(stored, change.get("recurrence_id"), zone))
         if change.get("deleted") and "recurrence_id" not in change:
             calendar.delete(href)
             return
@@ -128,23 +176,23 @@ class Web(internal.Web):
             series.delete_occurrence(parse_time(change["recurrence_id"]))
         else:
             series.change_occurrence(parse_time(change["recurrence_id"]), change["fields"])
-        calendar.upload(href, self._build_item(calendar, series))
+        calendar.upload(href, self._build_item(calendar, series.calendar))
 
     def _create_event(self, calendar, uid, fields, zone):
         """Store a new event. A repeated request must not undo what someone has changed since the first."""
         href = f"{uid}.ics"
         series = EventSeries.create(uid, zone)
         series.change_series(fields)
-        new = self._build_item(calendar, series)
+        new = self._build_item(calendar, series.calendar)
         stored = find_item(calendar, href)
         if stored is None:
             calendar.upload(href, new)
         elif parse_series(stored, zone).describe_series() != parse_series(new, zone).describe_series():
             raise ChangeRefusedError("This event is already in the calendar. Open it there to change it.")
 
-    def _build_item(self, calendar, series):
+    def _build_item(self, calendar, content):
         """Check an event as Radicale checks an upload, because it later skips a file that fails the check."""
-        parsed = vobject.readOne(series.calendar.to_ical().decode())
+        (parsed,) = item.read_components(content.to_ical().decode())
         limit = self.configuration.get("server", "max_vevent_rrule_occurrence")
         try:
             item.check_and_sanitize_items([parsed], limit, tag="VCALENDAR")
@@ -152,6 +200,8 @@ class Web(internal.Web):
             raise ChangeRefusedError(f"The calendar cannot store this event: {error}.") from error
         new = item.Item(collection=calendar, vobject_item=parsed)
         new.prepare()
+        if len(new.serialize().encode()) > self.configuration.get("server", "max_resource_size"):
+            raise ChangeRefusedError("The calendar cannot store an event that is larger than 10 MB.")
         return new
 
     def _list_calendars(self, user):
@@ -164,8 +214,14 @@ class Web(internal.Web):
         }
 
 
-def build_response(text, kind):
-    return 200, {"Content-Type": kind, "Content-Security-Policy": POLICY}, text, None
+def build_json_response(value: object, status: int = 200) -> WSGIResponse:
+    return status, {"Content-Type": "application/json", "Cache-Control": "no-store"}, json.dumps(value), None
+
+
+def choose_default(calendars: dict[str, Any], user: str) -> Any:
+    if not calendars:
+        raise ChangeRefusedError("There is no calendar for it. Create one under Manage calendars.")
+    return calendars.get(f"{user}/calendar") or next(iter(calendars.values()))
 
 
 def find_item(calendar, href):
@@ -181,9 +237,25 @@ def parse_series(stored, zone):
     return EventSeries(icalendar.Calendar.from_ical(stored.serialize()), zone)
 
 
+def get_address(stored: Any) -> dict[str, str]:
+    return {"calendar": stored.collection.path, "href": stored.href, "etag": stored.etag}
+
+
+def describe_current(stored: Any, recurrence_id: str | None, zone: ZoneInfo) -> dict[str, Any] | None:
+    """Return the address and the form of an event or of one occurrence, or None if that is gone."""
+    series = parse_series(stored, zone)
+    if recurrence_id is None:
+        return {"address": get_address(stored), "form": series.describe_series()}
+    event = series.find_occurrence(parse_time(recurrence_id))
+    if event is None:
+        return None
+    address = get_address(stored) | {"recurrence_id": event["RECURRENCE-ID"].dt.isoformat()}
+    return {"address": address, "form": series.describe_occurrence(event)}
+
+
 def describe_event(stored, start, end, zone):
     """Return a stored event with its form and its `occurrences` between two times, or with a `problem`."""
-    address = {"calendar": stored.collection.path, "href": stored.href, "etag": stored.etag}
+    address = get_address(stored)
     try:
         with rule_limits.require_complete_rules():
             series = parse_series(stored, zone)

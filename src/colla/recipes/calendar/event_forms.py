@@ -3,7 +3,7 @@
 A form has the fields `title`, `location`, `notes`, `start`, `end` and `repeat`. A time is a wall-clock time,
 or a date for an all-day event, whose `end` is the day after it. It is in the reader's zone, except that a
 series uses its own zone, on which the days of its rule depend. `repeat` is None, or has a `rule` (the RRULE
-without its end), `until` (the last date) and `count`.
+without its end), `until` (the last date) and `count`. The page can only read `zone` and `is_canceled`.
 
 Invariants: a change names only the fields that someone has edited, and all other properties stay as they are.
 A repeating event keeps its wall-clock time when daylight saving time begins or ends.
@@ -98,6 +98,20 @@ class EventSeries:
         """Return the occurrences that overlap a span, each as an event of its own."""
         return recurring_ical_events.of(self.calendar).between(start, end)
 
+    def find_occurrence(self, recurrence_id: date) -> icalendar.Event | None:
+        """Return the occurrence that the rule put at `recurrence_id`, even if its time of day has changed."""
+        if not self.repeats:
+            return None
+        zone = get_zone(self._main.start)
+        wanted = to_wall_clock(recurrence_id, zone)
+        nearby = self._overrides + self.list_occurrences(wanted - DAY, wanted + DAY)
+        starts = [(to_wall_clock(event["RECURRENCE-ID"].dt, zone), event) for event in nearby]
+        same_day = [(start, event) for start, event in starts if start.date() == wanted.date()]
+        exact = [event for start, event in same_day if start == wanted]
+        if exact or len({start for start, _ in same_day}) != 1:
+            return next(iter(exact), None)
+        return same_day[0][1]
+
     def describe_series(self):
         """Return the form for the main event, with the name of the `zone` that its times are in."""
         return self.describe_occurrence(self._main) | {"repeat": self._describe_repeat()}
@@ -111,6 +125,7 @@ class EventSeries:
                 form[field] = to_wall_clock(moment, zone).isoformat(timespec="minutes")
             else:
                 form[field] = moment.isoformat()
+        form["is_canceled"] = str(event.get("STATUS", "")).upper() == "CANCELLED"
         return form | {"zone": zone and tzid_from_dt(datetime.now(zone))}
 
     def change_series(self, fields):

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from itertools import islice
 
 from dateutil import rrule
+from radicale import item as radicale_item
 from radicale.item import filter as radicale_filter
 
 OCCURRENCES_MAX = 10_000
@@ -27,6 +28,7 @@ ONSETS_MAX = 1_000
 
 _truncated_rules = ContextVar("truncated_rules", default=None)
 _iterate_without_limits = rrule.rrule._iter
+_find_time_range = radicale_item.find_time_range
 
 
 class RuleLimitError(Exception):
@@ -102,10 +104,21 @@ def _find_last_onset(rules, time, inc=False):
     return onsets[position - 1] if position else None
 
 
+def _find_open_time_range(calendar: object, tag: str) -> tuple[int, int]:
+    """Give an event whose rule ends early no end, so that the page names it in the months that it misses."""
+    try:
+        with require_complete_rules():
+            first_s, last_s = _find_time_range(calendar, tag)
+    except RuleLimitError:
+        return first_s, radicale_filter.TIMESTAMP_MAX
+    return first_s, last_s
+
+
 def install():
     """Apply the limits to this process."""
     rrule._iterinfo = LimitedSearch
     rrule.rrule._iter = _iterate_within_limits
     rrule.rrulebase.before = _find_last_onset
+    radicale_item.find_time_range = _find_open_time_range
     # Radicale's own test for rules that never match misses some of them, and has no limit itself.
     radicale_filter.probe_rrule_satisfiable = lambda rule, start: True

@@ -7,6 +7,18 @@ const WEEKDAYS = ['MO', 'TU', 'WE', 'TH', 'FR', 'SA', 'SU']
 const WEEKDAY_NAMES = ['Monday', 'Tuesday', 'Wednesday', 'Thursday', 'Friday', 'Saturday', 'Sunday']
 const UNITS = { DAILY: 'day', WEEKLY: 'week', MONTHLY: 'month', YEARLY: 'year' }
 
+// The fields that are combined as a whole when two people change an event, by their names in a message.
+const FIELD_GROUPS = { title: ['title'], place: ['location'], notes: ['notes'], time: ['start', 'end'], repetition: ['repeat'] }
+const MERGES_MAX = 3
+
+// Someone else has changed the event. `current` has its `address` and `form`, or is null if it is gone.
+export class StaleError extends Error {
+  constructor(current) {
+    super('Someone else has just changed this event, so your change was not saved.')
+    this.current = current
+  }
+}
+
 const dialog = document.querySelector('#editor')
 const select = selector => dialog.querySelector(selector)
 const inputs = select('form').elements
@@ -22,7 +34,7 @@ const weekdayBoxes = WEEKDAY_NAMES.map(name => {
   return box
 })
 
-// The open event: its original `form`, what the inputs first showed (`opened`), and the `save` callback.
+// The open event: its original `form`, what the inputs first showed (`opened`), its `address`, and callbacks.
 let session
 
 // Returns the ways in which a monthly event can repeat from `day`, each as [key, label, BYDAY].
@@ -138,13 +150,76 @@ function followStart() {
   session.startMs = startMs
 }
 
+function describeValue(group, form) {
+  const isTimed = form.start.includes('T')
+  const format = new Intl.DateTimeFormat([], { dateStyle: 'medium', timeStyle: isTimed ? 'short' : undefined, timeZone: 'UTC' })
+  const parse = text => toMs(...text.split('T'))
+  if (group === 'time') return format.formatRange(parse(form.start), parse(form.end) - (isTimed ? 0 : DAY_MS))
+  if (group !== 'repetition') return `“${form[FIELD_GROUPS[group][0]]}”`
+  if (!form.repeat) return 'never'
+  const { rule, until, count } = form.repeat
+  const { FREQ, INTERVAL, BYDAY } = parseRule(rule)
+  const period = INTERVAL > 1 ? `every ${INTERVAL} ${UNITS[FREQ]}s` : (FREQ?.toLowerCase() ?? 'on single dates')
+  const days = BYDAY?.replace(/[A-Z]{2}/g, code => ` ${WEEKDAY_NAMES[WEEKDAYS.indexOf(code)]}`)
+  return [period, days && `(${days.trim()})`, until && `until ${until}`, count && `${count} times`].filter(Boolean).join(' ')
+}
+
+// Puts what was typed on top of someone else's version, as a three-way merge. Returns a question if both changed a field.
+function mergeWith({ address, form }) {
+  const base = session.opened
+  const mine = readForm()
+  const hasNewZone = form.zone !== session.form.zone
+  showForm(form)
+  const theirs = readForm()
+  const differs = (one, other, group) => FIELD_GROUPS[group].some(name => !isSame(one[name], other[name]))
+  const edited = Object.keys(FIELD_GROUPS).filter(group => differs(mine, base, group))
+  const clashes = new Set(edited.filter(group => differs(theirs, base, group) && differs(theirs, mine, group)))
+  // A rule names the days of its start, and a time means something else in another zone.
+  const hasOtherDay = mine.start.slice(0, 10) !== theirs.start.slice(0, 10)
+  if (edited.includes('repetition') && hasOtherDay && differs(theirs, base, 'time')) clashes.add('time')
+  if (edited.includes('time') && (hasOtherDay || hasNewZone) && differs(theirs, base, 'repetition')) clashes.add('repetition')
+  const kept = edited.flatMap(group => FIELD_GROUPS[group]).filter(name => name in form)
+  showForm({ ...form, ...Object.fromEntries(kept.map(name => [name, mine[name]])) })
+  Object.assign(session, { address, opened: theirs })
+  if (!clashes.size) return ''
+  const lines = [...clashes].map(group => `Their ${group}: ${describeValue(group, theirs)}`)
+  return ['Someone else has just changed this too.', ...lines, 'Save keeps what you see here. Cancel keeps theirs.'].join('\n')
+}
+
+// Keeps what was typed when the event has changed meanwhile. Returns what to tell, or nothing if saving can go on.
+function recover(change, current) {
+  if (current) {
+    const question = mergeWith(current)
+    return change.deleted ? 'Someone else has just changed this event. Check it before you delete it.' : question
+  }
+  if (change.deleted) return session.address.recurrence_id ? 'Someone else has just deleted this date or moved its series.' : ''
+  Object.assign(session, { isNew: true, address: session.createAddress() })
+  inputs.delete.hidden = true
+  return 'Someone else has just deleted this event or moved its series. Save adds it as a new event.'
+}
+
+async function saveAndMerge(submitted, change) {
+  for (let merges = 0; ; merges++) {
+    try {
+      return await submitted.save(submitted.address, change)
+    } catch (error) {
+      if (!(error instanceof StaleError) || session !== submitted || !dialog.open || merges === MERGES_MAX) throw error
+      const message = recover(change, error.current)
+      if (message) throw new Error(message)
+      if (change.deleted) return
+      change = { fields: readChangedFields() }
+      if (!Object.keys(change.fields).length) return
+    }
+  }
+}
+
 // The dialog stays open until the server has the change, so that a failure loses nothing that was typed.
 async function submit(change) {
   const submitted = session
   if (submitted.isSaving) return
   submitted.isSaving = true
   try {
-    await submitted.save(change)
+    await saveAndMerge(submitted, change)
     if (session === submitted) dialog.close()
   } catch (error) {
     if (session !== submitted || !dialog.open) return alert(error.message)
@@ -154,13 +229,10 @@ async function submit(change) {
   }
 }
 
-// Opens the dialog. `save` receives `{fields}` or `{deleted: true}`, and throws an error to show.
-export function openEditor({ heading, form, isNew, deleteQuestion, save }) {
+function showForm(form) {
   const isAllDay = !form.start.includes('T')
   const lastDay = form.end > form.start && isAllDay ? addDays(form.end, -1) : form.start
-  select('#heading').textContent = heading
-  select('[role=alert]').hidden = true
-  inputs.delete.hidden = Boolean(isNew)
+  select('#heading').textContent = session.heading + (form.is_canceled ? ' (canceled)' : '')
   inputs.summary.value = form.title
   inputs.place.value = form.location
   inputs.notes.value = form.notes
@@ -169,9 +241,18 @@ export function openEditor({ heading, form, isNew, deleteQuestion, save }) {
   inputs.startTime.value = form.start.slice(11) || '12:00'
   inputs.endDate.value = isAllDay ? lastDay : form.end.slice(0, 10)
   inputs.endTime.value = form.end.slice(11) || '13:00'
-  session = { form, isNew, deleteQuestion, save, startMs: toMs(inputs.startDate.value, inputs.startTime.value) }
+  Object.assign(session, { form, startMs: toMs(inputs.startDate.value, inputs.startTime.value) })
   showRepeat(form.repeat)
   showInputs()
+}
+
+// Opens the dialog. `save` receives the `address`, and `{fields}` or `{deleted: true}`. It throws an error to show.
+export function openEditor({ form, ...options }) {
+  const { isNew } = options
+  session = options
+  select('[role=alert]').hidden = true
+  inputs.delete.hidden = Boolean(isNew)
+  showForm(form)
   session.opened = readForm()
   // A phone's keyboard would cover an event that someone only wants to read.
   inputs.summary.autofocus = Boolean(isNew)

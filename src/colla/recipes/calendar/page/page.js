@@ -1,6 +1,7 @@
 // Shows the events of calendar_page.py in DHTMLX Scheduler, and saves the changes that editor.js returns.
 
-import { VIEWER_ZONE, openEditor } from './editor.js'
+import { StaleError, VIEWER_ZONE, openEditor } from './editor.js'
+import { importFiles } from './import.js'
 
 const DAY_MS = 86_400_000
 const REFRESH_MS = 60_000
@@ -18,14 +19,38 @@ const formatStart = event => event.start_date.toLocaleString([], { dateStyle: 'f
 // The end of an all-day event is the midnight after its last day.
 const formatPeriod = event => new Intl.DateTimeFormat([], { dateStyle: 'full', timeStyle: isAllDay(event) ? undefined : 'short' })
   .formatRange(parseTime(event.occurrence.start), Math.max(parseTime(event.occurrence.start), parseTime(event.occurrence.end) - (isAllDay(event) ? 1 : 0)))
+const formatTitle = form => (form.is_canceled ? `Canceled: ${form.title}` : form.title)
+// crypto.randomUUID needs HTTPS, which a phone at home does not have.
+const createAddress = () => ({ uid: crypto.getRandomValues(new Uint32Array(4)).join('-') })
 const listEventButtons = () => [...document.querySelectorAll('#calendar [data-event-id]')]
 const viewButtons = document.querySelectorAll('nav [value]')
 
-async function request(query, options) {
-  const response = await fetch(`events${query}`, options).catch(() => null)
+async function request(path, options) {
+  const response = await fetch(path, options).catch(() => null)
   if (response?.ok) return response
   if (response?.headers.get('X-Colla-Error') === 'read_only') throw new Error('You can only read this calendar now.')
+  if (response?.status === 409 && response.headers.get('Content-Type').includes('json')) throw new StaleError(await response.json())
   throw new Error(response?.status === 409 ? await response.text() : 'The calendar does not answer. Try again, or reload the page.')
+}
+
+// The scheduler lists no event that ends when its day begins, and draws one that ends at 00:00:01 until midnight.
+function findShownEnd({ start, end }) {
+  if (+parseTime(end) > +parseTime(start)) return parseTime(end)
+  return start.includes('T') ? new Date(+parseTime(start) + 60_000) : scheduler.date.add(parseTime(start), 1, 'day')
+}
+
+// Returns the times of the whole event. The scheduler calls everything that passes midnight "All day".
+function formatTimes(event, hasDays) {
+  if (isAllDay(event)) return 'All day'
+  const [start, end] = [event.occurrence.start, event.occurrence.end].map(parseTime)
+  if (+start === +end) return templates.event_date(start)
+  const needsDays = hasDays && formatDay(start) !== formatDay(new Date(end - 1))
+  const day = end - start < 6 * DAY_MS ? { weekday: 'short' } : { month: 'short', day: 'numeric' }
+  return [start, end].map(time => (needsDays ? `${time.toLocaleDateString([], day)} ` : '') + templates.event_date(time)).join(' – ')
+}
+
+function renderTitle({ occurrence: { form } }) {
+  return form.is_canceled ? `Canceled: <s>${escapeHtml(form.title)}</s>` : escapeHtml(form.title)
 }
 
 let latestLoad = 0
@@ -36,13 +61,13 @@ async function load() {
   const { min_date, max_date } = scheduler.getState()
   const [start, end] = [+min_date - DAY_MS, +max_date + DAY_MS].map(one => new Date(one).toISOString())
   try {
-    const events = await (await request(`?${new URLSearchParams({ start, end, zone: VIEWER_ZONE })}`)).json()
+    const events = await (await request(`events?${new URLSearchParams({ start, end, zone: VIEWER_ZONE })}`)).json()
     if (number !== latestLoad) return
     scheduler.clearAll()
     scheduler.parse(events.flatMap(stored => stored.occurrences.map(occurrence => ({
-      text: occurrence.form.title,
+      text: formatTitle(occurrence.form),
       start_date: parseTime(occurrence.start),
-      end_date: parseTime(occurrence.end),
+      end_date: findShownEnd(occurrence),
       stored,
       occurrence,
     }))))
@@ -54,10 +79,15 @@ async function load() {
 
 async function save(address, change) {
   try {
-    await request('', { method: 'POST', body: JSON.stringify({ ...address, ...change, zone: VIEWER_ZONE }) })
+    await request('events', { method: 'POST', body: JSON.stringify({ ...address, ...change, zone: VIEWER_ZONE }) })
   } finally {
     await load()
   }
+}
+
+async function exportEvents() {
+  const href = URL.createObjectURL(await (await request('export')).blob())
+  create('a', { href, download: `calendar-${formatDay(new Date())}.ics` }).click()
 }
 
 function describeProblem({ address, form, problem }) {
@@ -73,18 +103,16 @@ function addEvent(day) {
   if (scheduler.getState().mode !== 'week') start.setHours(12)
   start.setMinutes(0, 0, 0)
   const end = scheduler.date.add(start, 1, 'hour')
-  // crypto.randomUUID needs HTTPS, which a phone at home does not have.
-  const uid = crypto.getRandomValues(new Uint32Array(4)).join('-')
   const form = { title: '', location: '', notes: '', start: formatTime(start), end: formatTime(end), repeat: null }
-  openEditor({ heading: 'New event', form, isNew: true, save: change => save({ uid }, change) })
+  openEditor({ heading: 'New event', form, isNew: true, address: createAddress(), save })
 }
 
 function editEvent(shown) {
   const { stored, occurrence } = shown
-  const edit = (heading, deleteQuestion, form, address) => openEditor({ heading, deleteQuestion, form, save: change => save(address, change) })
+  const edit = (heading, deleteQuestion, form, address) => openEditor({ heading, deleteQuestion, form, address, createAddress, save })
   if (!stored.form.repeat && !IS_READ_ONLY) return edit('Edit event', 'Delete this event?', stored.form, stored.address)
   const { form, recurrence_id } = occurrence
-  select('#scope h2').textContent = form.title
+  select('#scope h2').textContent = formatTitle(form)
   select('#scope p').textContent = [formatPeriod(shown), form.location, form.notes].filter(Boolean).join('\n')
   select('#scope form').onsubmit = event => {
     event.preventDefault()
@@ -147,11 +175,16 @@ Object.assign(config, {
   drag_resize: false,
 })
 // An empty list shows the label of its tab.
-Object.assign(locale.labels, { agenda_tab: 'No events', full_day: 'All day' })
+Object.assign(locale.labels, { agenda_tab: 'No events' })
 // The scheduler inserts the result of each template as HTML.
-for (const name of ['event_text', 'event_bar_text', 'agenda_text']) templates[name] = (start, end, event) => escapeHtml(event.text)
+for (const name of ['event_text', 'agenda_text']) templates[name] = (start, end, event) => renderTitle(event)
+// A bar over several days has no time of its own, and would look like an all-day event.
+templates.event_bar_text = (start, end, event) => (event._timed || isAllDay(event) ? '' : `${formatTimes(event)} `) + renderTitle(event)
+templates.event_header = (start, end, event) => formatTimes(event)
+templates.event_class = (start, end, event) => (event.occurrence.form.is_canceled ? 'canceled' : '')
+templates.agenda_time = (start, end, event) => formatTimes(event, true)
 templates.month_date_class = day => (formatDay(day) === formatDay(new Date()) ? 'today' : '')
-templates.event_bar_date = (start, end, event) => (isAllDay(event) || IS_NARROW ? '' : `${templates.event_date(start)} `)
+templates.event_bar_date = (start, end, event) => (isAllDay(event) || IS_NARROW || !event._timed ? '' : `${templates.event_date(start)} `)
 
 scheduler.attachEvent('onViewChange', showPeriod)
 scheduler.attachEvent('onEmptyClick', (day, click) => day && click.target.closest('.dhx_cal_data') && addEvent(day))
@@ -188,6 +221,14 @@ select('#previous').onclick = () => movePeriod(-1)
 select('#next').onclick = () => movePeriod(1)
 select('#today').onclick = () => scheduler.setCurrentView(new Date())
 select('#add').onclick = () => addEvent(scheduler.getState().date)
+select('#import').onclick = () => select('#files').click()
+select('#files').onchange = async ({ target }) => {
+  const files = [...target.files]
+  // Choosing the same file again must be a change too.
+  target.value = ''
+  if (files.length) await importFiles(files).then(load)
+}
+select('#export').onclick = () => exportEvents().catch(error => alert(error.message))
 select('#help').onclick = () => select('#connect').showModal()
 // On a slow connection, the buttons appear long before this script has loaded.
 for (const button of document.querySelectorAll(':is(header, nav) button')) button.disabled = false
