@@ -44,7 +44,7 @@ from sim.host import SimHost
 
 EARLY = Instant(0.0, 0.0)
 READING = TokenScope("read")
-ACCESS = {AccessLevel.READ_ONLY: "read", AccessLevel.IDENTIFIED: "write"}
+ACCESS = {AccessLevel.ANONYMOUS: "anonymous", AccessLevel.READ_ONLY: "read", AccessLevel.IDENTIFIED: "write"}
 
 
 @pytest.fixture
@@ -306,6 +306,21 @@ def test_the_token_of_a_guest_does_not_gain_the_apps_of_its_adopter(group: SimGr
     remove_member(group, ada, bob)
     succeed(group, ada, AdoptAccessTokens((phone,)))
     assert [check(eve, app) for app in (*apps, create_app(group, ada, "later"))] == ["none", "write", "none"]
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_an_anonymous_visitor_of_a_public_app_does_not_become_its_user(
+    group: SimGroup, is_guest: bool
+) -> None:
+    ada, bob, eve = group.hosts
+    if is_guest:
+        succeed(group, ada, SetMemberRole(group.get_owner(bob).id, Role.GUEST))
+    blog = create_app(group, ada, "blog", public=True, audience=() if is_guest else ("mine",))
+    phone = issue(group, bob, "phone", scope=TokenScope.for_services([blog]))
+    assert check(eve, blog) == "anonymous"
+    remove_member(group, ada, bob)
+    succeed(group, ada, AdoptAccessTokens((phone,)))
+    assert check(eve, blog) == "anonymous"
 
 
 @pytest.mark.parametrize("kind", [KIND_ISSUED, KIND_CHANGED])

@@ -59,7 +59,8 @@ class TokenAdoption:
             specification = service.specification
             # A takeover does not record the former owner, who is then most likely the creator.
             owners = (service.owner, service.former_owner or specification.owner)
-            if specification.is_public or giver in owners or giver.hex() in (specification.audience or ()):
+            # Being public does not count: an anonymous visitor would become the adopter's user there.
+            if giver in owners or giver.hex() in (specification.audience or ()):
                 return True
             return was_full_member and (not is_restricted(service) or giver in service.delegates)
 
