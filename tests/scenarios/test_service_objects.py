@@ -312,6 +312,7 @@ def test_a_node_that_lacks_the_key_does_not_take_a_sealed_name_for_free() -> Non
     names = newcomer.core.objects.names
     scenario.group.run_until(lambda: bool(names.service_name_keys(scenario.service)), 60.0)
     assert scenario.write(newcomer, "lock", "taken") == "not_ready"
+    assert scenario.group.call(newcomer, RemoveName(scenario.path("lock"), None, True)).code == "not_ready"
     scenario.group.run_until(lambda: scenario.read(newcomer, "lock") == "held", 900.0)
     assert scenario.write(newcomer, "other") == "kept"
 

@@ -249,10 +249,13 @@ class ObjectRequests:
             CollaError: An error of `ObjectNames.remove` or, for a name in a service's namespace, of
                 `ServiceObjects.check_write`.
         """
+        service = service_of(request.path)
+        if service is not None and self._names.find(normalize_path(request.path)) is None:
+            self._service_objects.check_names_readable(service)
         items = self._names.remove(
             request.path, self._context.require_member(), request.expected, replace=request.replace
         )
-        if (service := service_of(request.path)) is not None:
+        if service is not None:
             self._service_objects.check_write(service, normalize_path(request.path))
         self._write(request_id, request.path, items, now)
 
