@@ -22,6 +22,7 @@ from support.cluster.real_nodes import RealNode, everything, fetch_front_page
 from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
 from support.environments import oci, registry
 from support.programs.network_drive import connect_drive
+from support.programs.wiki_client import connect_wiki
 from support.sandboxes import needs_bubblewrap
 from support.waiting import eventually
 
@@ -481,3 +482,28 @@ async def test_the_starter_apps_keep_their_data_from_earlier_recipes(attic: Real
     paths = [path for path in await files.list_paths() if not path.endswith("/")]
     assert paths == ["Lab/.hidden", "Lab/notes.txt", "Old/plan.txt", "list.txt"]
     assert [(await files.read(path)).decode() for path in paths] == paths
+
+
+@needs_bubblewrap
+async def test_the_wiki_of_the_last_release_keeps_everything(attic: RealNode, tmp_path: Path) -> None:
+    await asyncio.to_thread(extract_earlier_recipes, tmp_path / "recipes", "982774a1")
+    await run_with_recipes(attic, tmp_path / "recipes", "app", "install", "wiki")
+    text = "## Plan\n- a\n    - b\n\n[[Club]] <b>now</b> [attachment:1]\n\nx | y\n--|--\n1 | 2"
+    async with connect_wiki((await connect_drive(attic, "wiki")).url.rstrip("/")) as wiki:
+        await wiki.create("/club/", "Club", "Welcome")
+        await wiki.create("/club/trip_1/", "Trip", "Draft")
+        await wiki.submit("/club/trip_1/_plugin/attachments/", file=("costs.txt", b"12"))
+        await wiki.edit("/club/trip_1/", "Summer trip", text)
+
+        async def read_all() -> list[object]:
+            history = re.findall(r"\(#\d\)", await wiki.read("/club/trip_1/_history/"))
+            attachment = await wiki.fetch("/3/plugin/attachments/download/1/")
+            links = re.findall(r'href="([^"]*)"', await wiki.read_article("/"))
+            return [history, attachment, links, await wiki.read_article("/club/trip_1/")]
+
+        before = await read_all()
+        assert before[:3] == [["(#2)", "(#1)"], b"12", ["/club/", "/club/trip_1/"]]
+        assert "Upgraded wiki." in (await attic.run_colla("app", "upgrade", "--yes")).output
+        assert await read_all() == before
+        assert await wiki.read_source("/club/trip_1/") == ("Summer trip", text)
+        assert b"club/trip_1/_files/costs.txt" in await wiki.fetch("/_export/")
