@@ -15,7 +15,7 @@ from colla.host import engine_images
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.storage import group_directory
-from colla.node.storage.settings import read_settings
+from colla.node.storage.settings import SettingsStore, read_settings
 
 GIVEN = up.JoinOptions(autostart=False)
 
@@ -63,7 +63,10 @@ async def test_the_new_node_stays_on_the_disk_behind_the_link(
 async def test_a_replacement_whose_name_is_taken_was_not_admitted(
     context: CommandContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(up, "start_and_join", AsyncMock(return_value=None))
+    async def stay_outside(context: CommandContext, directory: Path, timeout_s: float | None) -> None:
+        SettingsStore(directory).update(join_token="token")
+
+    monkeypatch.setattr(up, "start_and_join", stay_outside)
     with pytest.raises(CollaError) as refusal:
         await join._admit_replacement(context, context.home / "club", "token", GIVEN)
     assert refusal.value.code == "join_refused" and not list_leftovers(tmp_path)

@@ -29,7 +29,11 @@ ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"ada": Role.ADMINISTRATOR, 
 """Each member owns one node, whose ID equals the member's."""
 TOKENS = {
     member: SimpleNamespace(
-        member=member, id=b"t", grant=SimpleNamespace(name="phone"), leaves_out=lambda _: False
+        member=member,
+        id=b"t",
+        grant=SimpleNamespace(name="phone"),
+        leaves_out=lambda _: False,
+        may_write=lambda _: True,
     )
     for member in ROLES
 }

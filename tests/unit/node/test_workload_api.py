@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -42,7 +43,7 @@ class FakeNames:
 @pytest.mark.parametrize("page", [1, 2, 3, 4, 100])
 async def test_pagination_lists_every_name_once(page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workload_api, "KEYS_PER_PAGE_MAX", page)
-    api = make_api(core=SimpleNamespace(objects=SimpleNamespace(names=FakeNames())))
+    api = make_api(core=SimpleNamespace(objects=SimpleNamespace(names=FakeNames(), programs=Mock())))
     found: list[str] = []
     pages = 0
     more = True
@@ -83,7 +84,8 @@ async def test_one_service_cannot_use_up_requests_or_connections(tmp_path: Path,
     replicas = {"own": (b"r", OWN), "other": (b"s", OTHER)}
     api = make_api(
         SimpleNamespace(
-            objects=SimpleNamespace(names=FakeNames()), catalog=SimpleNamespace(service=lambda _: None)
+            objects=SimpleNamespace(names=FakeNames(), programs=Mock()),
+            catalog=SimpleNamespace(service=lambda _: None),
         ),
         SimpleNamespace(directory=tmp_path, find_by_token=replicas.get),
     )

@@ -150,6 +150,9 @@ def resolve_zone(name: str, zones: dict[str, Block], definitions: dict[str, str]
 
     A zone of the file's own is named after its rules. Outlook gives different zones the same name, while
     icalendar and an export keep only the first definition of each name.
+
+    Raises:
+        UnreadableError: The zone is unknown.
     """
     if name.lower() in ZONES:
         return ZONES[name.lower()]
@@ -253,7 +256,11 @@ def get_recurrence_id(part: Any) -> date | None:
 
 
 def remove_invalid_details(part: Any) -> Iterator[str]:
-    """Remove each property that is broken or wrongly repeated, and yield its name."""
+    """Remove each property that is broken or wrongly repeated, and yield its name.
+
+    Raises:
+        UnreadableError: The event's time depends on that property.
+    """
     for name, _ in part.errors:
         if name in TIME_PROPERTIES:
             raise UnreadableError(f"its {name} is not valid")
@@ -270,6 +277,7 @@ def remove_invalid_details(part: Any) -> Iterator[str]:
 
 
 def repair_times(event: Any) -> None:
+    """Make the event's start and end fit each other. Raises `UnreadableError` if they cannot."""
     if "DTSTART" not in event:
         raise UnreadableError("it has no start")
     start = event["DTSTART"].dt
@@ -296,7 +304,11 @@ def repair_invitation(event: Any, is_alone: bool) -> None:
 
 
 def repair_rules(event: Any, has_overrides: bool) -> None:
-    """Give the end of each rule the type that RFC 5545 requires, and remove a rule that has no date."""
+    """Give the end of each rule the type that RFC 5545 requires, and remove a rule that has no date.
+
+    Raises:
+        UnreadableError: A rule is for another calendar system, or ends before the event starts.
+    """
     start = event.start
     for rule in list_values(event, "RRULE"):
         if "RSCALE" in rule:
@@ -336,6 +348,7 @@ def add_placeholder(calendar: icalendar.Calendar) -> None:
 
 
 def check_repetition(calendar: icalendar.Calendar) -> None:
+    """Raise `UnreadableError` if the dates of a series take too long to compute."""
     for event in calendar.events:
         if "RRULE" in event:
             try:

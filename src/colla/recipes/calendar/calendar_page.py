@@ -219,6 +219,7 @@ def build_json_response(value: object, status: int = 200) -> WSGIResponse:
 
 
 def choose_default(calendars: dict[str, Any], user: str) -> Any:
+    """Return the calendar that gets new events. Raises `ChangeRefusedError` if there is none."""
     if not calendars:
         raise ChangeRefusedError("There is no calendar for it. Create one under Manage calendars.")
     return calendars.get(f"{user}/calendar") or next(iter(calendars.values()))

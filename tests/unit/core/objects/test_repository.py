@@ -118,7 +118,7 @@ class ObjectRequestHarness:
         return MemberId(node)
 
     def bind(
-        self, named: ObjectNameBody, author: MemberId, expected: ObjectId | None, *, replace: bool
+        self, named: ObjectNameBody, author: MemberId, expected: ObjectId | None, *, replace: bool, alias: str
     ) -> list[Any]:
         if self.refuse:
             raise CollaError("name_taken", "It is another's.")
