@@ -153,7 +153,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         assert await phone.evaluate("rest") == "closed"
         assert (await phone.goto(link.partition(".colla")[0])).status == 403
         await phone.goto(link, wait_until="commit")
-        await phone.get_by_text("That access token is not valid").wait_for()
+        await phone.get_by_text("No access token or password works here").wait_for()
     audit = await ben.ask(lambda client: client.get_audit_log())
     assert [line.kind for line in audit if "Ben's" in line.text] == ["token_created", "token_revoked"]
 

@@ -488,6 +488,10 @@ WITHOUT_CASE = {
     "`test_quiet_status.py` runs these commands.": (
         "dismiss", "dismiss --undo", "backup enable --all --to", "secret set --generate",
     ),
+    "The problem needs a lost member. `test_lost_founder.py` follows this advice.": (
+        "token adopt", "token adopt --all --yes",
+    ),
+    "`test_token_limits.py` runs this command.": ("token set --write",),
     "`test_own_login_setup.py` runs this command.": ("service set --own-login",),
     "The problem needs a LAN. `test_phones.py` and `test_base_url.py` run these commands.": (
         "token create --unencrypted", "token root", "token root --replace", "service set --http-address",

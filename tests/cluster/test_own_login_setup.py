@@ -160,7 +160,7 @@ async def test_the_dashboard_ends_the_setup_and_an_extension_then_passes(node: R
     await node.ask(lambda client: client.create_snapshot("vault", "fresh"))
     async with open_dashboard(node) as browser:
         await browser.tab.get_by_role("link", name="Finish set-up vault").click()
-        await browser.wait_for_text("travel unencrypted")
+        await browser.wait_for_text("create your account")
         await browser.check_accessibility("own-login-setup")
         await browser.confirm("Set-up is done")
         await browser.button("Offer it from this computer").wait_for()

@@ -94,7 +94,8 @@ class QuotaGroup:
 
     async def get_object(self, node: RealNode, name: str) -> str:
         """Return the content of an object, or the error code."""
-        await eventually(lambda: node.ask(lambda client: client.list_objects(name)), f"{name} is known")
+        directory = name.rpartition("/")[0]
+        await eventually(lambda: node.ask(lambda client: client.list_objects(directory)), f"{name} is known")
         try:
             await node.ask(lambda client: client.get_object(name, self.base / "got", replace=True))
         except CollaError as error:
@@ -147,14 +148,16 @@ async def test_guests_and_members_cannot_access_a_services_keys(group: QuotaGrou
     only_anna = AllowedNodes(nodes=((await anna.ask(lambda client: client.get_node())).node,))
     diary = f"{await group.run(anna, runs_on=only_anna)}/diary"
     assert (await program(anna, "diary", "dear diary")).startswith("200")
-    as_guest = await group.get_object(ben, diary)
+    assert await group.get_object(ben, diary) == "not_found"
+    (alias,) = (entry.name for entry in await ben.ask(lambda client: client.list_objects(".services/")))
+    as_guest = await group.get_object(ben, alias)
     await anna.ask(lambda client: client.set_role("ben", "member"))
 
     async def is_member() -> bool:
         return await group.put_object(ben, "mine", b"mine") == "stored"
 
     await eventually(is_member, "ben may write")
-    tried = (as_guest, await group.get_object(ben, diary), await group.put_object(ben, diary, b"forged"))
+    tried = (as_guest, await group.get_object(ben, alias), await group.put_object(ben, diary, b"forged"))
     assert tried == ("not_recipient", "not_recipient", "not_allowed")
     assert await program(anna, "diary") == "200 dear diary"
     assert await group.get_object(anna, diary) == "dear diary"

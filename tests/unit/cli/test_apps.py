@@ -142,10 +142,13 @@ def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
 @pytest.mark.parametrize(
     ("app", "line", "variables"),
     [
-        ("vaultwarden", "DATABASE_URL=${VAULTWARDEN_DB_URL:-data/db.sqlite3}", {}),
         ("vaultwarden", "DATABASE_URL=mysql://db", {"DATABASE_URL": "mysql://db"}),
         ("vaultwarden", "SIGNUPS_ALLOWED=${SIGNUP_ALLOWED:-true}", {"SIGNUPS_ALLOWED": "false"}),
-        ("mealie", "ALLOW_SIGNUP=${ALLOW_SIGNUP:-true}", {"ALLOW_SIGNUP": "false"}),
+        (
+            "mealie",
+            "ALLOW_SIGNUP=${ALLOW_SIGNUP:-true}",
+            {"ALLOW_SIGNUP": "false", "BASE_URL": "{{base:url}}"},
+        ),
         ("navidrome", "ND_SCANSCHEDULE=${ND_SCANSCHEDULE:-1h}", {"ND_SCANNER_SCHEDULE": "1h"}),
     ],
 )
