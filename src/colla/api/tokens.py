@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.token_scope import TokenAccess
 
@@ -151,6 +152,18 @@ class RootCertificateInfo(msgspec.Struct, frozen=True):
     name: str
     fingerprint: str
     key_holders: tuple[str, ...] = ()
+
+
+class RootCertificateResponse(msgspec.Struct, frozen=True):
+    """The group's root certificate, which is None until its first token for a LAN."""
+
+    root: RootCertificateInfo | None
+
+
+def make_no_root_error() -> CollaError:
+    """Return the error for a request that needs the root certificate of a group that has none."""
+    hint = "It gets one with its first token for a LAN: run `colla token create NAME`."
+    return CollaError("not_found", "The group has no root certificate yet.", hint)
 
 
 class TokenCreateResponse(msgspec.Struct, frozen=True):

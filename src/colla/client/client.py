@@ -171,12 +171,14 @@ from colla.api.snapshots import (
 from colla.api.tokens import (
     AccessTokenInfo,
     RootCertificateInfo,
+    RootCertificateResponse,
     TokenAdoptionRequest,
     TokenChangeRequest,
     TokenChangeResponse,
     TokenCreateRequest,
     TokenCreateResponse,
     TokenRevokeResponse,
+    make_no_root_error,
 )
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
@@ -543,7 +545,9 @@ class Client:
         Raises:
             CollaError: `not_found` if the group has none yet.
         """
-        return await self._call("GET", "root-certificate", RootCertificateInfo)
+        if root := (await self._call("GET", "root-certificate", RootCertificateResponse)).root:
+            return root
+        raise make_no_root_error()
 
     async def replace_root_certificate(self) -> RootCertificateInfo:
         """Replace that certificate. Tokens stay valid, but each device must install the new one.

@@ -158,9 +158,7 @@ async def test_fallback_page_cannot_escape_the_site(start: Start) -> None:
 async def test_oversized_or_malformed_heads_are_rejected(start: Start, data: bytes) -> None:
     _, place = await start()
     answer = await send_raw(place, data)
-    assert answer[:12] in (b"HTTP/1.1 400", b"HTTP/1.0 400", b"HTTP/1.1 414", b"HTTP/1.1 431", b""), answer[
-        :80
-    ]
+    assert not answer or answer.split()[1] in (b"400", b"414", b"431"), answer[:80]
     assert b"200 OK" in await send_raw(place, request("/"))
 
 

@@ -21,7 +21,7 @@ from colla.api.members import (
     TransferServiceResponse,
 )
 from colla.api.protocol import ApiError
-from colla.api.tokens import RootCertificateInfo
+from colla.api.tokens import RootCertificateInfo, RootCertificateResponse
 from colla.cli.output import CommandOutput
 from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
@@ -104,7 +104,8 @@ def test_the_removal_of_a_gateway_offers_a_new_root(
     monkeypatch.setattr(Client, "list_members", AsyncMock(return_value=[SimpleNamespace(me=True, role=role)]))
     plan = RemovalPlan((), (), (Finding("warning", kinds.ROOT_KEY_KEPT.code, "It keeps the key."),))
     node.respond("GET nodes/hall/removal", plan).respond("DELETE nodes/hall", RemovalResponse(2, (), plan))
-    node.respond("GET root-certificate", RootCertificateInfo("http://first.local/", "old root", "AA"))
+    old = RootCertificateInfo("http://first.local/", "old root", "AA")
+    node.respond("GET root-certificate", RootCertificateResponse(old))
     node.respond("POST root-certificate", RootCertificateInfo("http://first.local/", "new root", "BB"))
     result = colla("node", "rm", "hall")
     assert result.exit_code == 0 and "It keeps the key." in result.stderr

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from colla.api.tokens import RootCertificateInfo
+from colla.api.tokens import RootCertificateInfo, RootCertificateResponse, make_no_root_error
 from colla.core.domains.lan_root import PublishLanRoot
-from colla.model.errors import CollaError
 from colla.model.lan_certificates import create_authority
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.ingress.lan_root import describe_root
@@ -12,10 +11,10 @@ from colla.node.ingress.lan_root import describe_root
 routes = RouteTable()
 
 
-@routes.get("root-certificate", "not_found", dashboard="write")
-async def _get_root_certificate(call: ApiCall[None]) -> RootCertificateInfo:
+@routes.get("root-certificate", dashboard="write")
+async def _get_root_certificate(call: ApiCall[None]) -> RootCertificateResponse:
     """Get the address at which a device installs the group's root certificate, and its fingerprint."""
-    return _require_root(call)
+    return RootCertificateResponse(describe_root(call.core))
 
 
 @routes.post("root-certificate", "not_found", "not_allowed", "not_a_member", *WRITE_ERRORS, dashboard="write")
@@ -28,6 +27,5 @@ async def _replace_root_certificate(call: ApiCall[None]) -> RootCertificateInfo:
 
 def _require_root(call: ApiCall[None]) -> RootCertificateInfo:
     if (root := describe_root(call.core)) is None:
-        hint = "It gets one with its first token for a LAN: run `colla token create NAME`."
-        raise CollaError("not_found", "The group has no root certificate yet.", hint)
+        raise make_no_root_error()
     return root

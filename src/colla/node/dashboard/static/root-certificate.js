@@ -8,8 +8,8 @@ import { html } from './vendor/preact-htm.js'
 const labels = texts.rootCertificate
 
 async function loadRoot() {
-  const root = await request('GET', 'root-certificate')
-  return { ...root, qr: await request('POST', 'qr', { text: root.link }) }
+  const { root } = await request('GET', 'root-certificate')
+  return root && { ...root, qr: await request('POST', 'qr', { text: root.link }) }
 }
 
 /** The first of a phone's two codes. `root` is from `useRoot`. */
