@@ -129,7 +129,7 @@ async def test_adoption_preselects_nothing_and_keeps_the_phone_working(nodes: li
         refused = await anna.run_colla("node", "rm", ben.name, code=FAILURE)
         assert f"colla member rm {GIVER}" in " ".join(refused.text.split())
         await anna.run_colla("member", "rm", GIVER, "--yes")
-        await wait_for_status(phone, "notes", 401)
+        await wait_for_status(phone, "notes", 403)  # No unencrypted token is left.
         assert f"colla token adopt {GIVER}" in " ".join(
             (await anna.run_colla("status", code=None)).text.split()
         )
@@ -143,7 +143,7 @@ async def test_adoption_preselects_nothing_and_keeps_the_phone_working(nodes: li
         await anna.run_colla("token", "set", "grandma", "--no-all", "--read", "notes")
         await wait_for_status(phone, "notes", 200)
         await anna.run_colla("token", "revoke", "grandma")
-        await wait_for_status(phone, "notes", 401)
+        await wait_for_status(phone, "notes", 403)  # No unencrypted token is left.
 
 
 @needs_browser

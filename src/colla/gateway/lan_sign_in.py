@@ -94,8 +94,8 @@ HTTPS_REQUIRED = GatewayErrorPage(
     "https_required",
     "This address is not encrypted",
     "No access token or password works here, because others on the network could read it.",
-    "Use the https address that came with your token or app. For a device that cannot, a member runs "
-    "`colla token create NAME --unencrypted`.",
+    "Use the https address that came with your token or app. If a token worked here before, it has expired "
+    "or was revoked. For a device without HTTPS, a member runs `colla token create NAME --unencrypted`.",
 )
 HTTPS_COOKIE = "__Host-colla-lan"
 STRICT_TRANSPORT = ("Strict-Transport-Security", f"max-age={COOKIE_LIFETIME_S}")
