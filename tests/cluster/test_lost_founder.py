@@ -182,7 +182,7 @@ async def test_the_other_administrator_continues_led_only_by_the_status(
             await follow_status(shed, "service set")
         await expect_on_phones(phones, 200)
         await follow_status(shed, "member rm", "--yes")
-        await expect_on_phones(phones, 401)
+        await expect_on_phones(phones, 403)  # No unencrypted token is left.
         await follow_status(shed, "token adopt", "--all", "--yes")
         await expect_on_phones(phones, 200)
         for phone in phones:
