@@ -19,7 +19,6 @@ from colla.model.token_scope import FULL_SCOPE, TokenAccess, TokenScope, choose_
 from colla.node.api.routes import ApiContext
 from colla.node.ingress.token_lookup import can_use, list_service_hosts
 from colla.node.monitoring.connectivity import format_names
-from colla.project.starter_apps import read_recipes
 
 LIMITS_PROTOCOL = 20
 """The first protocol that knows read-only, narrowed and adopted tokens."""
@@ -165,6 +164,8 @@ def warn_about_readers(core: Core, before: AccessToken, scope: TokenScope) -> li
 
 def _is_known_to_only_read(service: Service) -> bool:
     """Return whether the service is a static site, or a starter app whose recipe was tested for this."""
+    from colla.project.starter_apps import read_recipes
+
     app = service.origins.app
     recipe = read_recipes().get(app.name) if app and not app.catalog else None
     is_current = app is not None and recipe is not None and app.revision >= recipe.revision
