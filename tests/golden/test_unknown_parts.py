@@ -90,7 +90,7 @@ PRIVATE_TYPES = {
     *("AcmeChallenges", "AcmeJob", "AcmeResult", "DeliveryJob", "DeliveryResult", "ProcessIdentity"),
     *("AppUpgradeRequest", "DashboardDeployRequest", "DashboardFileRequest", "_AuthorizationCode"),
     # Another program defines them.
-    *("ResticKey", "ResticSnapshot", "ResticSummary", "_Sample"),
+    *("ResticKey", "ResticSnapshot", "ResticSummary", "_ResticMessage", "_Sample"),
     # They are hints, which a node discards if it cannot read them.
     *("WorkingEngine", "_SavedPages"),
 }
