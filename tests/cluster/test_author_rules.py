@@ -64,6 +64,7 @@ async def wait_until_known(node: RealNode, name: str) -> None:
     await eventually(is_known, f"{node.name} knows {name}")
 
 
+@pytest.mark.nightly
 async def test_the_rules_follow_transfers_and_takeovers(nodes: list[RealNode]) -> None:
     administrator, ben, eve = nodes
     await ben.run_colla("node", "contribute", "--min-isolation", "nothing-executed")
@@ -155,6 +156,7 @@ async def test_the_advised_acceptance_with_trust_runs_the_program(nodes: list[Re
     await wait_for_hosts(ben, "shop", ben)
 
 
+@pytest.mark.nightly
 @needs_browser
 async def test_the_dashboard_accepts_with_trust(nodes: list[RealNode]) -> None:
     _, ben, eve = nodes

@@ -59,6 +59,7 @@ async def reports_full_disk(node: RealNode) -> bool:
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.partition  # It needs namespaces.
 async def test_a_full_disk_leaves_the_node_readable(pair: tuple[RealNode, RealNode], site: Path) -> None:
     attic, cellar = pair

@@ -109,6 +109,7 @@ async def runs_on(node: RealNode, service: str, names: set[str]) -> bool:
     return set(await get_replica_locations(node, service)) == names
 
 
+@pytest.mark.nightly
 async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
         home_a = network.add_nat_site("home-a")

@@ -58,6 +58,7 @@ async def blocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         node.cut_power()
 
 
+@pytest.mark.nightly
 async def test_a_deploy_ends_the_wait(blocked: RealNode, tmp_path: Path) -> None:
     assert {"upgrade_stalled", "python_unprepared"} <= set(await list_codes(blocked))
     result = await blocked.run_colla("deploy", tmp_path / "notes", merge=True)
@@ -68,6 +69,7 @@ async def test_a_deploy_ends_the_wait(blocked: RealNode, tmp_path: Path) -> None
     await eventually(lambda: read_program_state(blocked.directory).failed == "9.1")
 
 
+@pytest.mark.nightly
 async def test_status_and_doctor_name_an_app_that_the_node_cannot_run(
     blocked: RealNode, tmp_path: Path
 ) -> None:

@@ -28,6 +28,7 @@ async def deploy_site(node: RealNode, directory: Path, name: str) -> None:
     await eventually(lambda: fetch_front_page(node, name), f"{name} runs")
 
 
+@pytest.mark.nightly
 async def test_the_port_of_a_service_outlives_a_crash_a_rename_and_another_program(tmp_path: Path) -> None:
     node = RealNode(tmp_path, "attic")
     node.create_group("choir", "hashing", everything())

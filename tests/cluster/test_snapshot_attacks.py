@@ -125,6 +125,7 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     await eventually(lambda: not Path(removed["location"]).exists(), "the store is deleted")
 
 
+@pytest.mark.nightly
 async def test_status_says_that_protected_snapshots_make_writes_fail(club: Club) -> None:
     await club.wait_until_connected()
     assert "Its volume can hold" in " ".join((await club.deploy("attic", "first")).split())

@@ -52,6 +52,7 @@ async def start_pair(attic: RealNode, den: RealNode) -> None:
     await eventually(lambda: sees_nodes(den, 2))
 
 
+@pytest.mark.nightly
 async def test_only_an_automatic_udp_port_is_replaced(attic: RealNode, den: RealNode) -> None:
     await start_pair(attic, den)
     await den.stop()

@@ -59,6 +59,7 @@ def test_periodic_messages_leave_once_per_second() -> None:
     assert max(counts) <= 1.2 * SECONDS
 
 
+@pytest.mark.nightly
 def test_renewal_of_another_volume_takes_a_few_bytes() -> None:
     added_bytes = PeriodicFrames(12).count_bytes_per_s() - PeriodicFrames(3).count_bytes_per_s()
     added_renewals = 2 * (12 - 3)

@@ -72,6 +72,7 @@ def list_voters(group: SimGroup, service: ServiceId) -> list[SimHost]:
     return [group.get_host(copy.node) for copy in status.replicas if copy.role == "voter"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("order", ["in turn", "burst", "burst from five nodes"])
 def test_no_node_of_25_runs_more_than_a_fifth_of_60_services(order: str) -> None:
     group = start_group([LARGE] * 25)

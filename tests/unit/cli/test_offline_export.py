@@ -197,7 +197,7 @@ def test_a_path_that_is_too_long_moves_to_lost_and_found(disk):
     assert (result.exit_code, sorted(files.values())) == (1, sorted(FILES.values()))
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 def test_no_damage_causes_a_crash_or_an_unreported_loss(disk):
     random = Random(1)
     size = disk.path.stat().st_size

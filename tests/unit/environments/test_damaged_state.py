@@ -62,6 +62,7 @@ async def read_capture_memory(directory: Path) -> None:
             assert limits_with_sidecar(spec) == default
 
 
+@pytest.mark.nightly
 def test_only_damaged_packages_are_installed_again_and_in_place(tmp_path: Path) -> None:
     run_preloaded(repair_packages, tmp_path)
 

@@ -67,6 +67,7 @@ async def list_containers_after_start(runtime: RuntimeDirectory) -> list[str]:
     return run_engine("podman", "ps", "--all", "--external", "--format", "{{.Names}}").split()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("lost", ["directory", "database"])
 async def test_start_removes_the_nodes_own_leftovers(
     runtime: RuntimeDirectory, tmp_path: Path, lost: str

@@ -143,8 +143,8 @@ def test_another_platform_does_not_get_an_older_release(index: Path) -> None:
     assert stage_wheels(index, PC, PI)[:2] == ((PC.python_entry,), 1)
 
 
+@pytest.mark.nightly
 @needs_podman
-@pytest.mark.extended
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the test's images are built for x86-64")
 def test_images_are_pulled_and_built_for_each_platform(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -119,7 +119,7 @@ def make_file(path: bytes, data: bytes, mode: int = 0o644) -> list[FileChange]:
     ]
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 async def test_random_changes_and_interruptions_end_in_the_exact_state(
     volume: BackedUpVolume, tmp_path: Path
 ) -> None:
