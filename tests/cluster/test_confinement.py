@@ -146,7 +146,7 @@ async def test_a_private_site_wants_no_more_replicas_than_it_may_have(club: Club
     (site := tmp_path / "album").mkdir()
     (site / "index.html").write_text("photos")
     await run(club, f"deploy {site} --audience ben")
-    assert (await club.nodes["attic"].ask(lambda client: client.get_service("album"))).replicas == 2
+    assert (await club.nodes["attic"].ask(lambda client: client.get_service("album"))).desired_replicas == 2
     await run(club, f"deploy {site} --audience mine")
     assert "earlier data also by ben" in await run(club, "inspect album")
     await eventually(lambda: club.nodes["shed"].ask(lambda client: client.get_service("album")))
