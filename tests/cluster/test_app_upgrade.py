@@ -127,10 +127,11 @@ async def test_a_redeploy_keeps_the_image_until_the_owner_upgrades(
         await attic.run_colla("app", "catalog", "coolify")
         deploy = ["app", "install", "pad", "--yes"]
         upgrade = ["app", "upgrade", "--yes"]
-    registry.publish("pad", SERVE % "one")
+    serve = SERVE.replace("/www", "/tmp")  # A redeploy would ask before it discards other files.
+    registry.publish("pad", serve % "one")
     await attic.run_colla(*deploy)
 
-    registry.publish("pad", SERVE % "two")
+    registry.publish("pad", serve % "two")
     await asyncio.to_thread(subprocess.run, ["podman", "pull", "docker.io/library/pad"], check=True)
     output = (await attic.run_colla(*deploy, "--env", "SAYS=hello")).output
     assert await read_lines(attic) == ["one hello"] and "stay at their deployed releases" in output
@@ -138,7 +139,7 @@ async def test_a_redeploy_keeps_the_image_until_the_owner_upgrades(
     await attic.run_colla(*upgrade)
     assert await read_lines(attic) == ["two hello"]
     if source == "image":
-        registry.publish("pad", SERVE % "three")
+        registry.publish("pad", serve % "three")
         await attic.run_colla("deploy", "pad:3", "--watch", "0")
         assert await read_lines(attic) == ["three hello"]
 

@@ -28,6 +28,7 @@ from colla.project.compose.context import (
     as_text,
     as_texts,
     parse_bool,
+    parse_int,
 )
 from colla.project.compose.kept_data import keep_variables
 from colla.project.compose.secret_names import SecretClaim
@@ -66,6 +67,19 @@ INCLUDED_VALUE_KEY: Final = "x-included-value"
 def bad_compose_error(path: Path, why: str) -> CollaError:
     """Return the `bad_compose` error for an invalid Compose file."""
     return CollaError("bad_compose", f"{path.name} is invalid: {why}.", "Fix the file and deploy again.")
+
+
+def read_replicas(compose_context: ComposeContext, name: str, service: YamlMapping) -> int | None:
+    """Return how many replicas the Compose service `name` asks for, or None if it does not say.
+
+    Raises:
+        ComposeValueError: The value is not a number.
+    """
+    with compose_context.locate_errors(f"{name}.deploy"):
+        deploy = as_mapping(service.get("deploy"))
+    with compose_context.locate_errors(f"{name}.{'deploy.replicas' if 'replicas' in deploy else 'scale'}"):
+        written = as_text(deploy.get("replicas", service.get("scale")))
+        return parse_int(written) if written else None
 
 
 class ComposeLoader:
@@ -325,6 +339,9 @@ class ComposeLoader:
             options = ",".join(parts[2:]).split(",")
             entry_value = {"source": parts[0], "target": parts[1], "read_only": str("ro" in options)}
             entry_value["volume"] = {"nocopy": str("nocopy" in options)}
+        # Here, unlike in the merged document, an error can still name the line.
+        as_text(entry_value.get("target"))
+        parse_bool(entry_value.get("read_only"))
         source = as_text(entry_value.get("source"))
         is_path = source.startswith((".", "~", "/")) or ("/" in source and not is_strict)
         kind = as_text(entry_value.get("type")) or ("bind" if is_path else "volume")
@@ -351,14 +368,12 @@ class ComposeLoader:
         for name, service in services.items():
             with self._compose_context.locate_errors(f"{name}.profiles"):
                 profiles = as_texts(service.get("profiles"))
-            with self._compose_context.locate_errors(f"{name}.deploy"):
-                replicas = as_mapping(service.get("deploy")).get("replicas", service.get("scale"))
             if profiles and not set(active_profiles) & {"*", *profiles}:
                 self._compose_context.add_note(
                     name, f"skipped; enable it with --env COMPOSE_PROFILES={profiles[0]}"
                 )
                 others.update(profiles)
-            elif replicas == "0":
+            elif read_replicas(self._compose_context, name, service) == 0:
                 self._compose_context.add_note(name, "skipped, because it has 0 replicas")
             else:
                 chosen[name] = service
@@ -419,8 +434,11 @@ class ComposeLoader:
             except ComposeValueError as why:
                 raise bad_compose_error(path, str(why)) from None
             found = self._files[path].content or {}
-            if not isinstance(found, dict) or not isinstance(found.get("services") or {}, dict):
+            if not isinstance(found, dict):
                 raise bad_compose_error(path, "it has no `services`")
+            if not isinstance(found.get("services") or {}, dict):
+                line = self._files[path].find_line(found, "services")
+                raise bad_compose_error(path, f"`services` in line {line} must be a mapping")
             lines = self._files[path].list_lines
             self._compose_context.add_lines(path, lines(found.get("services")))
             self._compose_context.add_lines(path, lines(found))

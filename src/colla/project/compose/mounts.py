@@ -39,6 +39,7 @@ from colla.project.compose.context import (
     parse_size_bytes,
 )
 from colla.project.compose.document import INCLUDED_VALUE_KEY
+from colla.project.compose.extension import ComposeExtension
 from colla.project.compose.secret_names import SecretClaim
 from colla.project.compose.variables import ComposeVariables
 from colla.project.grants import GrantRequest
@@ -77,7 +78,7 @@ class ComposeMounts:
         compose_context: ComposeContext,
         variables: ComposeVariables,
         document: YamlMapping,
-        extension: YamlMapping,
+        extension: ComposeExtension,
     ) -> None:
         self._compose_context = compose_context
         self._variables = variables
@@ -110,8 +111,8 @@ class ComposeMounts:
         """The data directories in each uploaded directory, with relative targets."""
         self._previous_volumes = set[str]()
         renamed = self._recall_volumes(inputs.previous, binds) if inputs.previous else []
-        self._code_paths = [_normalize_source(path) for path in as_texts(extension.get("code"))]
-        self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
+        self._code_paths = [_normalize_source(path) for path in extension["code"]]
+        self._requested_paths = (*inputs.options.volume_paths, *extension["volume.paths"])
         self._required_volumes = self._previous_volumes | {
             _make_volume_name(_normalize_source(path)) for path in (*self._requested_paths, *renamed)
         }
@@ -159,8 +160,10 @@ class ComposeMounts:
             around = not path.is_absolute() and any(volume.is_relative_to(path) for volume in volumes)
             if not around and not any(map(path.is_relative_to, volumes)):
                 how = "use a directory as it appears left of the colon under `volumes`, or add it there"
+                is_option = requested in self._compose_context.inputs.options.volume_paths
                 self._compose_context.add_error(
-                    f"volume {requested}", f"the file mounts no such directory: {how}"
+                    f"{'volume' if is_option else 'x-colla.volume.paths'} {requested}",
+                    f"the file mounts no such directory: {how}",
                 )
 
     def read_mounts(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[ContainerMount, ...]:

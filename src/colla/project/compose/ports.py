@@ -22,6 +22,7 @@ from colla.project.compose.context import (
     as_text,
     parse_int,
 )
+from colla.project.compose.extension import ComposeExtension
 from colla.project.compose.variables import (
     ADDRESS_PLACEHOLDER,
     ADDRESS_VARIABLE,
@@ -71,7 +72,7 @@ class ComposePorts:
         variables: ComposeVariables,
         services: Mapping[str, YamlMapping],
         name: str,
-        extension: YamlMapping,
+        extension: ComposeExtension,
     ) -> None:
         self._compose_context = compose_context
         self._variables = variables
@@ -80,7 +81,7 @@ class ComposePorts:
         self._declared: dict[str, tuple[str, int]] = {}
         found: list[tuple[int, ContainerPort]] = []
         with compose_context.collect_errors("x-colla.port"):
-            if raw := as_text(extension.get("port")):
+            if raw := extension["port"]:
                 container, _, port = raw.partition(":")
                 if container not in services:
                     raise ComposeValueError("the value must be SERVICE:PORT, with a service from this file")
@@ -214,10 +215,9 @@ class ComposePorts:
         local = _LOCAL.match(value)
         return local[0] if local and int(local[1] or 80) == (front.published or front.number) else ""
 
-    def _find_configured_url(self, extension: YamlMapping) -> str | None:
-        with self._compose_context.collect_errors("x-colla.base_url"):
-            if raw := as_text(extension.get("base_url")).rstrip("/"):
-                return raw
+    def _find_configured_url(self, extension: ComposeExtension) -> str | None:
+        if url := extension["base_url"]:
+            return str(url)
         for key, value in self._list_main_variables():
             is_origin = "." in value and "api." not in value and ORIGIN_PATTERN.fullmatch(value)
             if _names_own_url(key) and is_origin and not self._find_local_url(value):
@@ -236,12 +236,12 @@ class ComposePorts:
             return known.previous.default_url
         return f"http://{self._name}.localhost:{known.gateway_port}"
 
-    def _choose_build_url(self, extension: YamlMapping) -> str:
+    def _choose_build_url(self, extension: ComposeExtension) -> str:
         """Return the base URL as far as the deploy's own settings decide it."""
         known = self._compose_context.inputs
         is_kept = "domains" in known.previous_origins.flags and "domains" not in known.options.unset
         kept = known.previous.domains if known.previous and is_kept else ()
-        domains = known.options.domains or kept or as_list(extension.get("domains"))
+        domains = known.options.domains or kept or extension["domains"]
         return self.configured_url or (f"https://{domains[0]}".lower() if domains else self.default_url)
 
     def mark_local_urls(self) -> None:

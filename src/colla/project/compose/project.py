@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
 from colla.files.source_files import copy_tree
-from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.encrypted_variables import OVERHEAD_BYTES, list_values
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
@@ -30,7 +29,6 @@ from colla.model.pod_health import POD_START_PERIOD_S
 from colla.model.processes import check_processes, split_command
 from colla.model.service import (
     APP_DIGESTS_MAX,
-    DRAIN_TIMEOUT_S,
     EGRESS_USE,
     MINE,
     PROGRAMS_MAX,
@@ -46,13 +44,11 @@ from colla.model.service import (
     JobSpec,
     ResourceLimits,
     Specification,
-    check_origins,
     check_request_timeout,
     secret_placeholder,
 )
 from colla.model.service_ports import is_for_audience, list_extra_ports
 from colla.model.service_settings import DEFAULT_READS, ENV_PREFIX
-from colla.model.text import PLAIN_BYTES_MIN
 from colla.model.volume_layout import volume_name
 from colla.project import engine
 from colla.project.colla_toml import SETTINGS_NAME, JobSettings
@@ -65,21 +61,17 @@ from colla.project.compose.containers import (
 )
 from colla.project.compose.context import (
     EXTENSION_KEY,
-    UNKNOWN_KEY_MESSAGE,
     ComposeContext,
     ComposeInputs,
     ComposeValueError,
     YamlMapping,
     as_mapping,
     as_text,
-    as_texts,
-    parse_bool,
-    parse_int,
     parse_seconds,
-    parse_size_bytes,
 )
 from colla.project.compose.differences import note_differences
-from colla.project.compose.document import ComposeLoader, bad_compose_error
+from colla.project.compose.document import ComposeLoader, bad_compose_error, read_replicas
+from colla.project.compose.extension import ComposeExtension
 from colla.project.compose.kept_data import DatabaseKeeper
 from colla.project.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.project.compose.nested_keys import note_ignored_keys
@@ -106,13 +98,6 @@ from colla.project.service_platforms import find_image_platforms
 from colla.project.staging import open_staging_directory
 from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
 
-EXTENSION_KEYS: Final = (
-    "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
-    "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "volume.reads", "volume.min_replicas", "code", "request_timeout_s",
-    "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
-    "volume.spread", "volume.only_grows", "audience", "expose",
-)  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory that is reserved for each container without a limit, plus once for the pod."""
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
@@ -258,7 +243,7 @@ class _ProjectReader:
         if len(document["services"]) > PROGRAMS_MAX:
             raise ComposeValueError(f"it has more than {PROGRAMS_MAX} services")
         self.name = _choose_name(compose_context, document)
-        self.extension = self._read_extension(document)
+        self.extension = ComposeExtension(compose_context, document)
         for name, service in document["services"].items():
             service["environment"] = read_environment(compose_context, variables, name, service)
         self.ports = ComposePorts(compose_context, variables, document["services"], self.name, self.extension)
@@ -294,45 +279,6 @@ class _ProjectReader:
                     "only this file's containers join this network; colla's gateway acts as their "
                     "reverse proxy",
                 )
-
-    def _read_extension(self, document: YamlMapping) -> YamlMapping:
-        extension: YamlMapping = {}
-        for container, section in (
-            ("", document[EXTENSION_KEY]),
-            *(
-                (name, as_mapping(service.get(EXTENSION_KEY)))
-                for name, service in document["services"].items()
-            ),
-        ):
-            extension |= {key: value for key, value in section.items() if key not in ("volume", "jobs")}
-            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs"):
-                for name, job in as_mapping(section.get("jobs")).items():
-                    if name in extension.setdefault("jobs", {}):
-                        raise ComposeValueError(f"two jobs are named {name}")
-                    extension["jobs"][name] = {"container": container} | as_mapping(job)
-            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.volume"):
-                extension |= {
-                    f"volume.{key}": value for key, value in as_mapping(section.get("volume")).items()
-                }
-        if extension.get("protocol") not in (None, "http", "tcp"):
-            self.compose_context.add_error(f"{EXTENSION_KEY}.protocol", "the value must be `http` or `tcp`")
-        for key in extension:
-            if key not in EXTENSION_KEYS:
-                self.compose_context.add_error(
-                    f"{EXTENSION_KEY}.{key}",
-                    f"{UNKNOWN_KEY_MESSAGE}; the supported keys are {', '.join(EXTENSION_KEYS)}",
-                )
-            elif self.inputs.from_catalog and key not in (
-                "port",
-                "memory",
-                "volume.exclude",
-                "volume.only_grows",
-                "protocol",
-            ):
-                self.compose_context.add_error(
-                    f"{EXTENSION_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
-                )
-        return extension
 
     def _read_containers(self) -> tuple[ContainerSpec, ...]:
         images: dict[str, ImageSource] = {}
@@ -400,18 +346,18 @@ class _ProjectReader:
     def _read_volume_settings(self) -> VolumeSettings:
         requested = self.inputs.options
         extension = self.extension
-        volume_replicas = requested.replicas or parse_int(extension.get("volume.replicas"))
-        bytes_max = self._read_size("volume.size")
+        volume_replicas = requested.replicas or extension["volume.replicas"]
+        bytes_max = extension["volume.size"]
         return VolumeSettings(
             VOLUMES,
-            requested.consistency or as_text(extension.get("volume.consistency")),
+            requested.consistency or extension["volume.consistency"],
             volume_replicas or None,
-            (*self.inputs.exclude, *as_texts(extension.get("volume.exclude"))),
+            (*self.inputs.exclude, *extension["volume.exclude"]),
             f"{bytes_max}B" if bytes_max else None,
-            as_text(extension.get("volume.reads")) or DEFAULT_READS,
-            parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
-            as_text(extension.get("volume.spread")) or "sites",
-            self.inputs.only_grows or parse_bool(extension.get("volume.only_grows")),
+            extension["volume.reads"] or DEFAULT_READS,
+            extension["volume.min_replicas"] if "volume.min_replicas" in extension else None,
+            extension["volume.spread"] or "sites",
+            self.inputs.only_grows or extension["volume.only_grows"],
         )
 
     def _list_defaults(self) -> tuple[str, ...]:
@@ -451,7 +397,7 @@ class _ProjectReader:
             replicas_specified=bool(replicas),
             warnings=(*compose_context.warnings, *self.databases.notes),
             database_risks=tuple(self.databases.risks),
-            runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
+            runs_on=requested.runs_on or extension["runs_on"],
             volume_settings=volume_settings,
             options=requested,
             compose_directory=compose_context.directory,
@@ -492,7 +438,7 @@ class _ProjectReader:
             msgspec.json.encode(self.containers),
             *(content for content in self.mounts.files.values() if isinstance(content, bytes)),
         ]
-        raw = (extension.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
+        raw = (extension["protocol"] or (ports[0].protocol if ports else "http")) != "http"
         if ports and ports[0].protocol != "udp":
             ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
         starts_s = sum(
@@ -519,39 +465,42 @@ class _ProjectReader:
             healthcheck=HealthCheck(
                 path=requested.health_path or "", start_period_s=POD_START_PERIOD_S + starts_s
             ),
-            stop_grace_s=max(
-                parse_seconds(service.get("stop_grace_period"), 10.0) for service in self.services.values()
-            ),
-            request_timeout_s=self._read_request_timeout(),
-            drain_timeout_s=self._read_seconds("drain_timeout_s", DRAIN_TIMEOUT_S),
+            stop_grace_s=max(map(self._read_stop_grace_s, self.services)),
+            request_timeout_s=extension["request_timeout_s"]
+            if requested.request_timeout_s is None
+            else check_request_timeout(requested.request_timeout_s),
+            drain_timeout_s=extension["drain_timeout_s"],
             uses=self._read_uses(),
-            used_by=as_texts(extension["used_by"]) if "used_by" in extension else None,
+            used_by=extension["used_by"] if "used_by" in extension else None,
             allowed_origins=(
-                *check_origins(as_texts(extension.get("allowed_origins"))),
+                *extension["allowed_origins"],
                 *([f"http://{self.name}.localhost", *further[:7]] if further else ()),
             ),
-            public=parse_bool(extension.get("public")) if requested.public is None else requested.public,
-            domains=requested.domains or as_texts(extension.get("domains")),
-            user_header=requested.user_header or as_text(extension.get("user_header")),
-            oidc_redirects=requested.oidc_redirects or as_texts(extension.get("oidc_redirects")),
-            oidc_email_verified=requested.oidc_email_verified
-            or parse_bool(extension.get("oidc_email_verified")),
-            expose=requested.expose or as_texts(extension.get("expose")),
+            public=extension["public"] if requested.public is None else requested.public,
+            domains=requested.domains or extension["domains"],
+            user_header=requested.user_header or extension["user_header"],
+            oidc_redirects=requested.oidc_redirects or extension["oidc_redirects"],
+            oidc_email_verified=requested.oidc_email_verified or extension["oidc_email_verified"],
+            expose=requested.expose or extension["expose"],
             audience=requested.audience or self._read_audience(),
-            public_ports=requested.public_ports or as_texts(extension.get("public_ports")),
-            labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
+            public_ports=requested.public_ports or extension["public_ports"],
+            labels=extension["labels"],
             jobs=self._read_jobs(),
         )
+
+    def _read_stop_grace_s(self, name: str) -> float:
+        with self.compose_context.locate_errors(f"{name}.stop_grace_period"):
+            return parse_seconds(self.services[name].get("stop_grace_period"), 10.0)
 
     def _read_audience(self) -> tuple[str, ...]:
         if "audience" not in self.extension:
             return ()
         # An empty audience would admit all members.
-        return as_texts(self.extension["audience"]) or (MINE,)
+        return self.extension["audience"] or (MINE,)
 
     def _read_jobs(self) -> dict[str, JobSpec]:
         jobs = {}
-        for name, raw in self.extension.get("jobs", {}).items():
+        for name, raw in self.extension["jobs"].items():
             from colla.cron import check_schedule
 
             with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs.{name}"):
@@ -583,26 +532,8 @@ class _ProjectReader:
                 jobs[name] = job
         return jobs
 
-    def _read_request_timeout(self) -> float:
-        seconds = self.inputs.options.request_timeout_s
-        if seconds is None:
-            seconds = self._read_seconds("request_timeout_s", 0.0)
-        return check_request_timeout(seconds)
-
-    def _read_size(self, key: str) -> int:
-        text = as_text(self.extension.get(key)).strip()
-        size_bytes = parse_size_bytes(text)
-        if 0 < size_bytes < PLAIN_BYTES_MIN and text[-1].isdigit():
-            message = f"{text} has no unit; write it like {text}M or {text}G"
-            self.compose_context.add_error(f"{EXTENSION_KEY}.{key}", message)
-        return size_bytes
-
-    def _read_seconds(self, key: str, default_s: float) -> float:
-        text = as_text(self.extension.get(key))
-        return parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0) if text else default_s
-
     def _read_uses(self) -> tuple[str, ...]:
-        uses = as_texts(self.extension.get("uses"))
+        uses = self.extension["uses"]
         internet = self.inputs.options.internet
         for name in uses:
             if not USED_PATTERN.fullmatch(name) and name != EGRESS_USE:
@@ -627,18 +558,18 @@ class _ProjectReader:
         elif memory // 2 <= inputs.max_node_memory_bytes < memory:
             # Limits are worst cases, and the containers rarely all reach them at once.
             memory = inputs.max_node_memory_bytes
-        limit_bytes = inputs.options.memory_bytes or self._read_size("memory")
+        limit_bytes = inputs.options.memory_bytes or self.extension["memory"]
         return ResourceLimits(
             memory_bytes=limit_bytes or memory,
             burstable=not limit_bytes,
             # With a higher limit, only the owner's nodes would run the service.
-            processes=parse_int(self.extension.get("processes"), UNTRUSTED_PROCESSES_MAX),
+            processes=self.extension["processes"],
         )
 
     def _read_replicas(self) -> int:
         """Return the number of replicas of the whole pod, or 0 if the file does not specify one."""
         wanted = {
-            name: parse_int(as_mapping(service.get("deploy")).get("replicas", service.get("scale")))
+            name: read_replicas(self.compose_context, name, service) or 0
             for name, service in self.services.items()
         }
         replicas = 0 if self.mounts.volumes else min(wanted.values())

@@ -122,7 +122,8 @@ class ComposeVariables:
         defaults: dict[str, str] = {}
         assigned: dict[str, str] = {}
         for name, service in services.items():
-            environment = as_pairs(service.get("environment"))
+            with self._compose_context.locate_errors(f"{name}.environment"):
+                environment = as_pairs(service.get("environment"))
             assigned = {
                 key: raw_text for key, raw_text in environment.items() if isinstance(raw_text, str)
             } | assigned
