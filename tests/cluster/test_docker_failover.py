@@ -268,7 +268,7 @@ async def test_node_with_docker_switches_to_a_new_podman_without_a_restart() -> 
 
         assert await has_finding("environment_container", "as soon as it runs no replicas")
         assert await request(node, "GET") == 1
-        await cluster.colla(node, "stop", "board")
+        await cluster.colla(node, "stop", "board", "--yes")
         await eventually(lambda: has_finding("engine", "Podman"), "the node uses Podman")
         await cluster.colla(node, "start", "board", "--timeout=900")
         assert await request(node, "GET") == 2

@@ -153,7 +153,7 @@ async def test_a_stopped_compose_app_moves_in_with_one_command() -> None:
         assert find_files_with(marker, anna.home) and not find_files_with(
             marker, ben.home, ben.user_directory
         )
-        assert find_files_with("LC_ALL=C sort", ben.home), "Ben stores the upload"
+        assert find_files_with("LC_ALL=C sort", anna.home) and not find_files_with("LC_ALL=C sort", ben.home)
 
         await check_moving_back(cluster, project, rows)
 
