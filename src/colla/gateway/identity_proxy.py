@@ -81,6 +81,7 @@ _FOLDED = bytes.maketrans(_LINE_ENDS + b"_.", b"\n" * len(_LINE_ENDS) + b"--").l
 _BLANKS = b" \t\0\x1f\xa0\xc2"
 _IDENTITY_LINE = re.compile(rb"\nx-colla-(?:%b)[:\n]" % "|".join(SIGNED_HEADERS).lower().encode())
 _IDENTITY_LINE_BYTES_MAX = 32
+_PREFILTERED_BYTES_MIN = 4096
 _REQUEST_LINE_END = re.compile(rb"http/[0-9]-[0-9]\n")
 
 
@@ -120,6 +121,18 @@ def sign_identity_headers(lines: str, key: str) -> str:
     return f"{lines}\r\nX-Colla-Signature: {hmac.digest(key.encode(), message.encode(), 'sha256').hex()}"
 
 
+@functools.lru_cache(SIGNATURES_MAX)
+def _build_prefilter(trusted_header: bytes) -> tuple[bytes, bytes]:
+    """Return a table that marks the bytes of a part that every forbidden line has, and its shortest run.
+
+    Compressed data hardly ever has such a run, and marking costs a quarter of the exact search.
+    """
+    parts = [b"\nx-colla-", b"http/0-0\n", *([b"\n%b:" % trusted_header] if trusted_header else [])]
+    letters = b"".join(parts) + b"123456789"
+    table = bytes(byte in _BLANKS or _FOLDED[byte] in letters for byte in range(256))
+    return table, b"\1" * min(map(len, parts))
+
+
 class _IdentityLineScanner:
     """Searches a client's bytes for a line that a lenient parser would read as an identity header."""
 
@@ -134,8 +147,14 @@ class _IdentityLineScanner:
 
     def check(self, data: bytes) -> bytes:
         """Return the next bytes unchanged, or raise `RequestRejectedError` if they complete such a name."""
-        text = self._tail + data.translate(_FOLDED, _BLANKS)
         name = self.trusted_header
+        if len(data) > _PREFILTERED_BYTES_MIN:
+            table, run = _build_prefilter(name)
+            if run not in (self._tail + data).translate(table):
+                # One of these last bytes is unmarked, so no forbidden line can begin before them.
+                self._tail = data[-len(run) :].translate(_FOLDED, _BLANKS)
+                return data
+        text = self._tail + data.translate(_FOLDED, _BLANKS)
         if _IDENTITY_LINE.search(text) or (name and (b"\n%b:" % name in text or b"\n%b\n" % name in text)):
             raise RequestRejectedError(
                 400,

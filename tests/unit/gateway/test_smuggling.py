@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+from random import Random
 
 import pytest
 from aiohttp import web
 
+from colla.gateway.identity_proxy import RequestRejectedError, _IdentityLineScanner
 from colla.gateway.interface import ANONYMOUS_CALLER
 
 GET = b"GET / HTTP/1.1\r\nHost: blog.localhost\r\n"
@@ -69,6 +71,26 @@ async def test_chunk_framing_cannot_start_the_forged_line(group, received):
     sent = with_chunks(b"GET /admin HTTP/1.1\r\nA: b", b"X-Colla-Member: anna\r\n\r\n")
     await send_in_pieces(group, [sent[: sent.index(b"X-Colla")], sent[sent.index(b"X-Colla") :]])
     assert b"/admin" in received and b"anna" not in received
+
+
+@pytest.mark.parametrize("line", [b"\nX-Colla-Member:", b"\x85x_colla.token-id\r", b"\nU:", b" HTTP/1.1\r"])
+def test_a_line_is_found_in_large_pieces_wherever_they_are_cut(line):
+    rng = Random(1)
+
+    def scan(*pieces: bytes) -> None:
+        scanner = _IdentityLineScanner(b"u" if line == b"\nU:" else b"")
+        scanner.forbids_requests = b"HTTP" in line
+        for piece in pieces:
+            scanner.check(piece)
+
+    before, after = (bytes(rng.choices(b"#0aX-\n ", k=10_000)) + b"#" for _ in range(2))
+    scan(before, after)
+    for padded in (line, b"".join(bytes([byte]) + b"\0\xa0\t" * rng.randint(0, 9) for byte in line)):
+        for cut in range(len(padded) + 1):
+            with pytest.raises(RequestRejectedError):
+                scan(before + padded[:cut], padded[cut:] + after)
+    with pytest.raises(RequestRejectedError):
+        scan(before + line[:2], b" " * 10_000, line[2:] + after)
 
 
 async def send_in_pieces(group, pieces: list[bytes]) -> None:

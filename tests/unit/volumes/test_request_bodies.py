@@ -144,6 +144,25 @@ async def has_all(host: VolumeHost, content: bytes) -> bool:
     return not await host.volume_replica.run(lambda: host.volume_replica.store.chunks.find_missing(names))
 
 
+@pytest.mark.parametrize(
+    ("step_s", "is_anonymous", "blocks"),
+    [(600, False, [4, 8, 11]), (0, False, [4, 4, 4, 4, 4, 3]), (600, True, [4, 4, 4, 4, 4, 3])],
+)
+async def test_only_the_steps_of_a_fast_identified_body_grow(
+    group: Group, monkeypatch: pytest.MonkeyPatch, step_s: float, is_anonymous: bool, blocks: list[int]
+) -> None:
+    program, _, b = group
+    program.is_anonymous = is_anonymous
+    steps = []
+    append = request_bodies.SpooledUpload._append
+    monkeypatch.setattr(request_bodies, "FAST_STEP_S", step_s)
+    monkeypatch.setattr(
+        request_bodies.SpooledUpload, "_append", lambda self, data: (steps.append(data), append(self, data))
+    )
+    await upload(program, FILM)
+    assert [len(blocks_of(step)) for step in steps] == blocks and await has_all(b, FILM)
+
+
 async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Group) -> None:
     program, a, b = group
     client = await program.send(put(len(FILM)), FILM[:-1])

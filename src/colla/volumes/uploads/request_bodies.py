@@ -65,6 +65,12 @@ SMALL_BODY_BYTES = 64 << 10
 UPLOAD_BYTES_MIN = 256 << 10
 """A smaller body goes straight to the program, and what it writes travels with the log."""
 STEP_BYTES = 4 * BLOCK_BYTES
+FAST_STEP_BYTES_MAX = 64 * BLOCK_BYTES
+FAST_STEP_S = 0.2
+"""The steps of an identified caller's spooled body grow while they take less time than this.
+
+Each step costs all nodes the same round trips and hand-overs between threads, whatever its size.
+"""
 SPOOLED_BACKLOG_S = 1.0
 """How much transfer time may be queued for the fastest standbys before a spooled body has to wait."""
 STREAMED_BACKLOG_S = 0.4
@@ -148,7 +154,7 @@ class BlockExtractor:
             else max(0, len(buffer) - len(self._delimiter)) // BLOCK_BYTES * BLOCK_BYTES
         )
         if self._is_file and end:
-            runs.append(bytes(buffer[:end]))
+            runs.append(bytes(memoryview(buffer)[:end]))
         del buffer[:end]
         return runs
 
@@ -622,6 +628,8 @@ class SpooledUpload(StreamedUpload):
     ) -> None:
         super().__init__(request, ingest, transfer, connect, is_anonymous)
         self._unwritten = bytearray()
+        self._step_bytes = STEP_BYTES
+        self._step_s = system.monotonic()
         self._delivery: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
         self._spool = Spool(client, self._evict, is_anonymous=is_anonymous)
@@ -664,7 +672,7 @@ class SpooledUpload(StreamedUpload):
             return
         self._unwritten += data
         is_last = self._spool.size_bytes + len(self._unwritten) >= self._length
-        if len(self._unwritten) < STEP_BYTES and not is_last:
+        if len(self._unwritten) < self._step_bytes and not is_last:
             return
         content = bytes(self._unwritten)
         self._unwritten = bytearray()
@@ -677,12 +685,20 @@ class SpooledUpload(StreamedUpload):
         await self._grow_spool(len(content))
         await asyncio.to_thread(self._append, content)
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
+        self._resize_step()
         if is_last:
             await self._transfer.wait_precopied()
             await self._claim_space()
             await self._open(self._head)
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
+
+    def _resize_step(self) -> None:
+        began_s = self._step_s
+        self._step_s = system.monotonic()
+        fitting_bytes = int(self._step_bytes * FAST_STEP_S / max(self._step_s - began_s, 1e-3))
+        if not self._is_anonymous:  # Anybody could otherwise fill the memory with unfinished steps.
+            self._step_bytes = max(STEP_BYTES, min(fitting_bytes, 2 * self._step_bytes, FAST_STEP_BYTES_MAX))
 
     async def _may_spool(self) -> bool:
         """Return whether the rest of the body may be spooled and pre-copied."""
@@ -864,7 +880,7 @@ class SpooledUpload(StreamedUpload):
         self._barrier_s = system.monotonic()
         try:
             self._file.seek(0)
-            while data := await asyncio.to_thread(self._file.read, STEP_BYTES):
+            while data := await asyncio.to_thread(self._file.read, self._step_bytes):
                 is_last = self._delivered_bytes + len(data) >= self._length
                 await self._deliver(data, SPOOLED_PAUSE_AFTER_S, is_last=is_last)
                 self._spool.advanced_s = system.monotonic()
