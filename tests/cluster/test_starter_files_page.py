@@ -328,6 +328,26 @@ async def test_the_editor_keeps_a_text_that_it_cannot_save_and_says_why(
     assert await folder.send("GET", "shared.txt") == "Anna’s text".encode()
 
 
+async def test_the_editor_does_not_call_an_unanswered_save_unsaved(
+    folder: SharedFolder, page: FileSharePage
+) -> None:
+    async def lose_response(route: Route) -> None:
+        await route.fetch()
+        await route.abort()
+
+    await folder.save("a.txt", b"Agenda")
+    await visit(page, f"{folder.name}/?view=a.txt")
+    await page.tap("Edit")
+    await page.tab.get_by_label("Text of the file").fill("Minutes")
+    await page.tab.route("**/a.txt", lose_response, times=1)
+    for words in ("the result is unknown", "may not be saved"):
+        await page.tap("Save")
+        await page.tab.get_by_role("alert").filter(has_text=words).wait_for()
+        assert await folder.send("GET", "a.txt") == b"Minutes"
+    await page.tap("Save")
+    await page.tab.get_by_text("Saved.", exact=True).wait_for()
+
+
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le"])
 async def test_a_text_that_is_not_utf_8_cannot_be_edited(
     folder: SharedFolder, page: FileSharePage, encoding: str
@@ -398,6 +418,26 @@ async def test_an_upload_into_a_renamed_folder_does_not_create_it_again(
     await page.tab.get_by_text("Somebody has moved or deleted the folder.").wait_for()
     data = app.log.with_name("data")
     assert [*data.glob(f"{folder.name}*"), *data.glob(".*/draft-*")] == [data / f"{folder.name}-last"]
+
+
+async def test_an_upload_needs_no_answer_about_a_file_that_has_just_gone(
+    folder: SharedFolder, page: FileSharePage, tmp_path: Path
+) -> None:
+    async def delete_first(route: Route) -> None:
+        await folder.send("DELETE", "a.txt")
+        await route.continue_()
+
+    await folder.save("a.txt", b"old")
+    (tmp_path / "a.txt").write_text("new")
+    await page.tab.route(lambda url: url.endswith("?versions"), delete_first)
+    await page.upload([tmp_path / "a.txt"])
+    assert await folder.send("GET", "a.txt") == b"new"
+
+    (tmp_path / "b.txt").write_text("b")
+    await page.tab.route(lambda url: "?upload=" in url, lambda route: route.fulfill(status=500))
+    await page.choose([tmp_path / "b.txt"])
+    await page.tab.get_by_text("“b.txt” may not have been uploaded.").wait_for()
+    await page.tab.get_by_text("The upload has ended.").wait_for()
 
 
 async def test_an_upload_survives_the_loss_of_every_first_response(

@@ -11,6 +11,8 @@ const labels = texts.invites
 /** Return where this browser notes whom each invite is for, or null if it may store nothing. */
 function openNotes() {
   try {
+    localStorage.setItem('invite', 'x'.repeat(100))  // A full storage throws only on a write.
+    localStorage.removeItem('invite')
     return localStorage
   } catch {
     return null

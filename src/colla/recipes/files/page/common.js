@@ -45,6 +45,7 @@ export async function send(method, address, options = {}) {
   }
   throw Object.assign(new Error(PROBLEMS[status] ?? sentence), { status })
 }
+export const isUnknown = ({ status }) => status === 0 || (status >= 500 && status !== 507)
 export const load = async address => (await send('GET', address)).json()
 
 // Runs `action` for each item although some fail, and resolves to a sentence for each failure.

@@ -1,7 +1,7 @@
 // Shows the folder that the address names, and changes its entries. `?view=NAME` opens one of them on top.
 import {
   ask, count, encode, find, formatSize, getAddress, getFolderAddress, getName, getParent, isPlainClick,
-  join, load, make, makeParagraphs, nameAll, nameFolder, send, timeFormat, tryEach,
+  isUnknown, join, load, make, makeParagraphs, nameAll, nameFolder, send, timeFormat, tryEach,
 } from './common.js'
 import { showDrive, showSearch, showTrash, showVersions } from './panels.js'
 import { readChosen, readDropped, upload } from './uploads.js'
@@ -166,8 +166,7 @@ function announce(text) {
 function handleChange(id, failure, action) {
   find(id).onclick = async () => {
     const outcome = await action(getSelection().map(entry => entry.path)).catch(error => {
-      const isUnknown = error.status === 0 || (error.status >= 500 && error.status !== 507)
-      ask(isUnknown ? 'No answer' : failure, error.message, ['OK'])
+      ask(isUnknown(error) ? 'No answer' : failure, error.message, ['OK'])
     })
     await refresh()
     if (outcome) announce(outcome)

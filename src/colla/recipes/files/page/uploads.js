@@ -1,6 +1,6 @@
 // Uploads files and folders in parts, as unfinished_uploads.py describes. It replaces nothing without asking.
 import {
-  ask, count, find, getAddress, getName, getParent, join, make, makeParagraphs, nameAll, send,
+  ask, count, find, getAddress, getName, getParent, isUnknown, join, make, makeParagraphs, nameAll, send,
 } from './common.js'
 
 // The gateway answers each part only when it is replicated, which must not take long on a slow uplink.
@@ -82,7 +82,12 @@ async function settleConflicts(steps) {
   const taken = steps.filter(step => step.file && step.old)
   if (!taken.length) return steps
   const largest = taken.reduce((a, b) => a.old.size_bytes >= b.old.size_bytes ? a : b)
-  const { keeps_versions } = await (await insist('GET', `${getAddress(largest.path)}?versions`)).json()
+  const { keeps_versions } = await insist('GET', `${getAddress(largest.path)}?versions`).then(
+    response => response.json(), error => error.status === 404 ? {} : Promise.reject(error))
+  if (keeps_versions === undefined) {  // Somebody has removed that file meanwhile.
+    largest.old = null
+    return settleConflicts(steps)
+  }
   const texts = ['What you replace stays under Versions, for up to 30 days and while the trash has space.']
   if (!keeps_versions) texts[0] = `The trash has no space, so the old “${largest.name}” would be lost.`
   const names = taken.slice(0, 5).map(step => step.name).join(', ')
@@ -136,7 +141,8 @@ async function createFolder(step) {
 
 function report(subject, error) {
   if (run.stop.signal.aborted) return
-  problems.append(make('p', {}, `${subject} was not uploaded. ${error.message}`))
+  const verdict = isUnknown(error) ? 'may not have been' : 'was not'
+  problems.append(make('p', {}, `${subject} ${verdict} uploaded. ${error.message}`))
 }
 
 async function carryOut(steps) {
@@ -169,7 +175,7 @@ function finish() {
   if (folderCount) notes.unshift(`Created ${count(folderCount, 'folder')}.`)
   if (saved.length) notes.unshift(`Uploaded ${total}.`)
   if (stop.signal.aborted) notes.push('You have stopped the upload. The folder shows what has arrived.')
-  write(notes.join(' ') || 'Nothing was uploaded.')
+  write(notes.join(' ') || (problems.children.length ? 'The upload has ended.' : 'Nothing was uploaded.'))
   bar.hidden = true
   button.textContent = 'OK'
   run = null

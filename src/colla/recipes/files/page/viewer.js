@@ -1,5 +1,7 @@
 // Shows photos and texts, plays music and video with the browser's players, and edits texts.
-import { ask, getAddress, getName, make, makeButton, openPanel, send } from './common.js'
+import {
+  ask, getAddress, getName, isUnknown, make, makeButton, openPanel, send,
+} from './common.js'
 
 const KINDS = {
   photo: /\.(jpe?g|png|gif|webp|avif|hei[cf]|bmp|tiff?|svg)$/i,
@@ -70,8 +72,7 @@ function edit(path, text, etag, onClose) {
       mayHaveSaved = false
       if (field.value === saved) summary.textContent = 'Saved.'
     } catch (error) {
-      const isRefused = error.status && (error.status < 500 || error.status === 507)
-      mayHaveSaved ||= !isRefused
+      mayHaveSaved ||= isUnknown(error)
       const verdict = mayHaveSaved ? 'may not be' : 'is not'
       const reason = error.status === 412 ? await send('HEAD', getAddress(path)).then(response => {
         etag = response.headers.get('ETag')
