@@ -529,7 +529,12 @@ async def test_the_file_share_of_the_last_release_keeps_everything(attic: RealNo
     before = await read_all()
     unfinished = {"name": "half.jpg", "size": 1000, "lmod": 1, "hash": ["a" * 44]}
     assert (await files.send("POST", "", json.dumps(unfinished))).status == 200
+    await attic.run_colla("snapshot", "create", "files@before")
     assert "Upgraded files." in (await attic.run_colla("app", "upgrade", "--yes")).output
+    assert await read_all() == before
+    await attic.run_colla("restore", "files@before", "--yes")  # This brings the old program back.
+    assert "Upgraded files." in (await attic.run_colla("app", "upgrade", "--yes")).output
+    assert "files is up to date" in (await attic.run_colla("app", "upgrade", "--check")).output
     assert await read_all() == before
     for row in await files.list_trash():
         assert (await files.send("POST", "", query=f"trash={row['id']}")).status == 200

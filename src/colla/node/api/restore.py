@@ -27,7 +27,7 @@ from colla.model.home_directory import has_managed_home, with_managed_home
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.object_scope import SHARED
 from colla.model.own_login import require_setup, warn_about_setup
-from colla.model.service import SecretText, Service, SignedSpecification
+from colla.model.service import AppOrigin, SecretText, Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
 from colla.node.api.backups import adapt_specification, create_restored_service
@@ -260,12 +260,24 @@ def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> Se
         after = replace(after, replicas=definition.replicas)
     if replace(after, specification=replace(after.specification, signatures=current.signatures)) == before:
         return None
-    after = replace(after, origins=with_managed_home(after.origins, has_managed_home(definition.origins)))
+    origins = with_managed_home(after.origins, has_managed_home(definition.origins))
+    if origins.app and (definition.origins.app or specification.object != current.object):
+        origins = replace(origins, app=_recall_app(origins.app, definition.origins.app))
+    after = replace(after, origins=origins)
     if definition.specification.setup_marker != current.setup_marker:
         # That program starts on the current data, which has the marker, but may have no accounts for it.
         closed = replace(after.specification, own_login=require_setup(current.own_login))
         after = replace(after, specification=closed)
     return after
+
+
+def _recall_app(installed: AppOrigin, saved: AppOrigin | None) -> AppOrigin:
+    """Return the version of the installed app that a snapshot has. An unknown one counts as outdated.
+
+    A snapshot never chooses another app or catalog, whose upgrade would receive the service's secrets.
+    """
+    is_same_app = saved is not None and (saved.name, saved.catalog) == (installed.name, installed.catalog)
+    return saved if saved and is_same_app else AppOrigin(installed.name, installed.catalog)
 
 
 def _find_changed_secrets(core: Core, prepared: PreparedRestore, service: Service) -> dict[str, str]:
