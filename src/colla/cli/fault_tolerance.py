@@ -37,7 +37,13 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     if report is None:
         return
     if report.cause is not None and report.cause.kind is kinds.SINGLE_NODE:
-        context.out.note(f"{service} has no spare until you add a node with `colla invite`.")
+        if (await client.get_service(service)).specification.runs_on.allows_any:
+            context.out.note(f"{service} has no spare until you add a node with `colla invite`.")
+        else:
+            context.out.note(
+                f"{service} has no spare, and a new member's node will not run or store it. "
+                "Add a node of your own with `colla invite --my-node`."
+            )
         return
     later = ""
     if may_improve:

@@ -47,8 +47,8 @@ NO_HTTPS_WARNING = Finding(
     "warning",
     kinds.NO_LAN_NAME.code,
     "No gateway answers for the group's https name on this LAN, so the link does not work here yet.",
-    "It needs a member's LAN gateway with colla 0.3 or later and multicast DNS. Where there is none, create "
-    "the token with --unencrypted.",
+    "It needs a member's LAN gateway with colla 0.3 or later and multicast DNS, which --no-lan switches off. "
+    "Where there is none, create the token with --unencrypted.",
 )
 
 
