@@ -143,6 +143,14 @@ def unpacks_devices(bench: ContainerHarness) -> bool:
     return not bench.engine.is_rootless
 
 
+def list_grantable_capabilities(bench: ContainerHarness) -> tuple[str, ...]:
+    """Root's Docker refuses what it lacks itself, and some machines withhold SYS_RESOURCE from root."""
+    bounding_set = int(Path("/proc/self/status").read_text().split("CapBnd:")[1].split()[0], 16)
+    is_withheld = bench.engine.is_root_docker and not bounding_set >> 24 & 1
+    allowed = DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+    return tuple(name for name in allowed if not (is_withheld and name == "SYS_RESOURCE"))
+
+
 def facts(bench: ContainerHarness, place: ReplicaPaths) -> dict[str, str]:
     lines = [line.text.partition(":") for line in bench.driver.logs(place, 0)]
     return {name: value.strip() for name, _, value in lines}
@@ -187,7 +195,7 @@ async def found(
     touching = HealthCheck(
         command=("touch", str(secret.with_name("touched"))), interval_s=0.1, timeout_s=60.0
     )
-    most = DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+    most = list_grantable_capabilities(bench)
     program = ContainerSpec(
         "thief", env=env, capabilities=most, mounts=(ContainerMount("volume", "/volume", "volume"),)
     )
