@@ -276,6 +276,7 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")
 async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(bench: ContainerHarness) -> None:
     await bench.driver.probe()
+    assert not bench.driver.info.tracking_problem
     live = bench.directory / "volume/live"
     node = StoreNode(live.parent)
     seen = []
