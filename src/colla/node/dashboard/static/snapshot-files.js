@@ -50,9 +50,13 @@ export function FileBrowser({ snapshot, node }) {
   useEffect(() => {
     load(async () => {
       let page = await fetchPage('')
+      // A program's volume has a home directory, which most programs leave empty.
+      const home = page.entries.find(({ name, kind }) => name === 'home' && kind === 'directory')
+      const unused = home && !(await fetchPage(home.path)).entries.length && home
       for (let depth = 0; depth < SKIPPED_MAX; depth++) {
-        if (page.entries.length !== 1 || page.entries[0].kind !== 'directory') break
-        page = await fetchPage(page.entries[0].path)
+        const [only, other] = page.entries.filter(entry => entry !== unused)
+        if (other || only?.kind !== 'directory') break
+        page = await fetchPage(only.path)
       }
       return page
     })
