@@ -340,6 +340,8 @@ async def page(empty_album: RealNode) -> AsyncIterator[FileSharePage]:
 
 
 async def test_thumbnails_cause_no_warning(album: RealNode, page: FileSharePage) -> None:
+    await send(album, "album", "PUT", "/first.heic", data=HEIC.read_bytes())
+    await send(album, "album", "GET", "/first.heic?th")
     (scratch,) = {path.parent for path in album.home.rglob("scratch/tmp") if any(path.iterdir())}
     # The replica's own monitor scans only every 15 s, and no event says that it has found nothing.
     monitor = DiskLimitMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30}, lambda: 0)
