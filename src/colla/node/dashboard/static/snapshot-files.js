@@ -50,11 +50,9 @@ export function FileBrowser({ snapshot, node }) {
   useEffect(() => {
     load(async () => {
       let page = await fetchPage('')
-      // A program's volume has a home directory, which most programs leave empty.
-      const home = page.entries.find(({ name, kind }) => name === 'home' && kind === 'directory')
-      const unused = home && !(await fetchPage(home.path)).entries.length && home
       for (let depth = 0; depth < SKIPPED_MAX; depth++) {
-        const [only, other] = page.entries.filter(entry => entry !== unused)
+        // Few programs keep people's files in the volume's home directory. The breadcrumbs still lead there.
+        const [only, other] = page.entries.filter(({ name }) => depth || name !== 'home')
         if (other || only?.kind !== 'directory') break
         page = await fetchPage(only.path)
       }
