@@ -86,7 +86,7 @@ async def capture_calendar(club: DashboardGroup) -> bytes:
         await club.fill({"Title": title, "Start date": when, "End date": when})
         await club.button("Save").click()
         await club.wait_for_text(title)
-    await club.tab.mouse.click(200, 25)  # No button keeps the focus.
+    await club.tab.evaluate("document.activeElement.blur()")
     return await club.tab.screenshot(animations="disabled")
 
 

@@ -119,7 +119,7 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     is_pulled = False
     if not is_fixed and (is_floating_tag or not fits):
         report(f"Fetching {full}")
-        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        failed, output = _pull_by_name(engine, full, platform, report)
         if not failed:
             local = _inspect_image(engine, full)
             is_pulled = True
@@ -143,6 +143,22 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     if reference and ("@" in name or is_pulled or _is_in_registry(engine, reference, platform)):
         (directory / PINNED_REFERENCE_FILE).write_text(reference, "ascii")
     return local.id
+
+
+def _pull_by_name(engine: str, name: str, platform: str, report: ProgressReporter) -> tuple[int, list[str]]:
+    """Pull an image as `_run` would, and make sure that the engine knows its digest.
+
+    Docker's classic store leaves the digest of an index with the platform that was pulled first. Any other
+    would look like a local build, for which there is no release to keep and no further architecture.
+    """
+    pull = [engine, "pull", *_format_option("platform", platform), name]
+    failed, output = _run(pull, report)
+    found = re.search(r"(?m)^Digest: (sha256:[0-9a-f]{64})$", "\n".join(output))
+    if failed or not found or found[1].removeprefix("sha256:") in list_image_digests(name):
+        return failed, output
+    # This removes no tag, and no image that a container uses.
+    is_kept, _ = _run([engine, "image", "rm", "--no-prune", f"{find_repository(name)}@{found[1]}"])
+    return (failed, output) if is_kept else _run(pull)
 
 
 def _inspect_image(engine: str, name: str) -> _LocalImage | None:
@@ -211,7 +227,7 @@ def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> No
     full = qualify_image_name(name)
     if not full.startswith("localhost/") and not ("@" in name and _inspect_image(engine, full)):
         report(f"Checking {full}")
-        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        failed, output = _pull_by_name(engine, full, platform, report)
         if failed:
             raise _not_pulled_error(engine, name, output[-1])
 
