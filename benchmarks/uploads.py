@@ -49,7 +49,8 @@ async def wait_until_idle(nodes: list[RealNode]) -> float:
     after_s = read_cpu_s(nodes)
     while True:
         await asyncio.sleep(1)
-        before_s, after_s = after_s, read_cpu_s(nodes)
+        before_s = after_s
+        after_s = read_cpu_s(nodes)
         if after_s - before_s < IDLE_CORES_MAX:
             return before_s
 
@@ -93,7 +94,8 @@ async def measure(app: str, base: Path, size_bytes: int, rounds: int) -> str:
             for number in range(rounds):
                 data = os.urandom(size_bytes)
                 await wait_until_idle(nodes)
-                before_s, began_s = read_cpu_s(nodes), time.monotonic()
+                before_s = read_cpu_s(nodes)
+                began_s = time.monotonic()
                 async with session.put(f"{url}/{PATHS[app]}video{number}.bin", data=io.BytesIO(data)):
                     took_s = time.monotonic() - began_s
                 cpu_s = await wait_until_idle(nodes) - before_s

@@ -480,8 +480,7 @@ async def upgrade_apps(
             if len(selected) == 1:
                 raise
             # One app's problem must not keep the others on old versions.
-            subject = "" if error.message.startswith(f"{service.name} ") else f"{service.name}: "
-            out.warn(f"{subject}{error.message} {error.hint}")
+            out.warn(f"{service.name}: {error.message} {error.hint}")
             failures[service.name] = error
     if out.json and check:
         out.print_json(found)

@@ -103,8 +103,9 @@ INPUTS = ComposeInputs(DeployOptions(grants=("uses:wiki", "used-by:wiki", "origi
 
 
 def list_places(value, place=()):
-    keys = value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ()
-    for key in keys:
+    if not isinstance(value, dict | list):
+        return
+    for key in value if isinstance(value, dict) else range(len(value)):
         yield (*place, key)
         yield from list_places(value[key], (*place, key))
 
