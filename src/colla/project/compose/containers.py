@@ -424,7 +424,7 @@ class ContainerTranslator:
         ]
         after: dict[str, Condition] = {}
         for name, how in (dict.fromkeys(implied) | as_mapping(raw)).items():
-            parse_bool(as_mapping(how).get("required"))
+            parse_bool(as_mapping(how).get("required"))  # Only here can an error name its line.
             condition = as_text(as_mapping(how).get("condition")) or "service_started"
             if name not in self._services:
                 raise ComposeValueError(f"there is no service called {name}")
