@@ -564,6 +564,15 @@ UNUSUAL_FILES: dict[str, tuple[str | bytes, list[str]]] = {
         build_file(build_event("new", f"{NOON}\nSEQUENCE:2", "1"), build_event("old", NOON, "1")),
         ["03-20 12:00Z new"],
     ),
+    "copied-rule": (
+        build_file(
+            build_event("a", "DTSTART;VALUE=DATE:20300320\nRRULE:FREQ=YEARLY", "1"),
+            build_event(
+                "b", "DTSTART;VALUE=DATE:20320320\nRECURRENCE-ID;VALUE=DATE:20320320\nRRULE:FREQ=YEARLY", "1"
+            ),
+        ),
+        ["03-20 a"],
+    ),
     "windows-zone": (
         build_file(build_event("a", "DTSTART;TZID=Eastern Standard Time:20300320T120000")),
         ["03-20 16:00Z a"],

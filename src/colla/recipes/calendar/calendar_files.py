@@ -222,8 +222,10 @@ def parse_entry(entry: Entry) -> tuple[icalendar.Calendar, list[str]]:
     set_parts(calendar, list(newest.values()))
     for event in calendar.events:
         repair_times(event)
-        if None not in newest:
-            repair_invitation(event, is_alone=len(newest) == 1)
+        # The rule of an occurrence that is older than its series shows whether the series has replaced it.
+        is_older = int(event.get("SEQUENCE", 0)) < int(newest.get(None, {}).get("SEQUENCE", 0))
+        if "RECURRENCE-ID" in event and not is_older:
+            repair_occurrence(event, is_alone=len(newest) == 1)
         repair_rules(event, has_overrides=len(newest) > 1)
     add_placeholder(calendar)
     check_repetition(calendar)
@@ -294,8 +296,8 @@ def repair_times(event: Any) -> None:
         raise UnreadableError("it ends before it starts")
 
 
-def repair_invitation(event: Any, is_alone: bool) -> None:
-    """Decide what the rules of an occurrence without its series mean. Some programs copy them from it."""
+def repair_occurrence(event: Any, is_alone: bool) -> None:
+    """Remove the rules that some programs copy from a series to an occurrence, unless they stand for it."""
     if is_alone and "RANGE" in event["RECURRENCE-ID"].params and event.keys() & {"RRULE", "RDATE"}:
         del event["RECURRENCE-ID"]
         return
