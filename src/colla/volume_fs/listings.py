@@ -43,12 +43,7 @@ class _OpenDirectory:
 
 
 class DirectoryListings:
-    """The open directories of one mount.
-
-    Attributes:
-        uncacheable: The directories whose cache the kernel would use although it may be outdated: it has only
-            the start of a listing, or an earlier `..`.
-    """
+    """The open directories of one mount."""
 
     def __init__(self, index: DirectoryIndex) -> None:
         self._index = index
@@ -56,14 +51,18 @@ class DirectoryListings:
         self._replies: dict[int, dict[int, bytes]] = {}
         self._removed_count = 0
         self._last_handle = 0
-        self.uncacheable: set[int] = set()
+        self._unfinished: set[int] = set()
+        """The kernel has cached only the start of their listing, and would complete it after a change."""
+        self._moved_mtimes_ns: dict[int, int] = {}
+        """The kernel may have cached an earlier `..` of these directories, until their mtime changes."""
 
-    def open(self, directory: int) -> int:
+    def open(self, directory: int, mtime_ns: int) -> int:
         """Return a new handle."""
         self._last_handle += 1
         opened = self._open.setdefault(directory, _OpenDirectory())
         opened.handle_count += 1
-        if opened.caching_handle is None and directory not in self.uncacheable:
+        is_outdated = directory in self._unfinished or self._moved_mtimes_ns.get(directory) == mtime_ns
+        if opened.caching_handle is None and not is_outdated:
             opened.caching_handle = self._last_handle
         return self._last_handle
 
@@ -102,9 +101,18 @@ class DirectoryListings:
         if not self.may_cache(directory, handle):
             return
         if is_end:
-            self.uncacheable.discard(directory)
+            self._unfinished.discard(directory)
         else:
-            self.uncacheable.add(directory)
+            self._unfinished.add(directory)
+
+    def note_move(self, directory: int, mtime_ns: int) -> None:
+        """Note that a directory has got another parent."""
+        self._moved_mtimes_ns[directory] = mtime_ns
+
+    def forget(self, directory: int) -> None:
+        """Note that the kernel has dropped an inode with its cache."""
+        self._unfinished.discard(directory)
+        self._moved_mtimes_ns.pop(directory, None)
 
     def find_position(self, directory: int, handle: int, cookie: int) -> bytes:
         """Return the name after which a listing continues. Raises ESTALE if that has been forgotten."""

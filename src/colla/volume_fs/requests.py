@@ -396,11 +396,11 @@ class NameRequests:
         self.listings.note_removal(parent.number, name)
         for link in (source, target) if new_parent != parent.number else ():
             if (moved := self._index.find(link)) and moved.is_directory:
-                self.listings.uncacheable.add(moved.number)
+                self.listings.note_move(moved.number, moved.mtime_ns)
 
     def opendir(self, inode: Inode, _: memoryview) -> bytes:
         """Open a directory for listing."""
-        handle = self.listings.open(inode.number)
+        handle = self.listings.open(inode.number, inode.mtime_ns)
         may_cache = self.listings.may_cache(inode.number, handle)
         return OPEN_OUT.pack(handle, KEEP_CACHE | CACHE_DIR if may_cache else KEEP_CACHE)
 
@@ -465,7 +465,7 @@ class StoreFileSystem:
         """Note that the kernel has dropped an inode."""
         if not self.tree.inodes.is_open_for_writing(number):
             self.files.stale.discard(number)
-        self.names.listings.uncacheable.discard(number)
+        self.names.listings.forget(number)
         self.tree.inodes.forget(number)
 
     def init(self, _: Inode, body: memoryview) -> bytes:

@@ -373,9 +373,13 @@ def test_listing_resumes_at_any_cookie_after_deletions(data, earlier_listing):
         os.close(directory)
 
 
-def test_repeated_listing_comes_from_the_kernel(node, data):
+@pytest.mark.parametrize("made_at", ["items", "unfinished/items"])
+def test_repeated_listing_comes_from_the_kernel(node, data, made_at):
+    (data / made_at).mkdir(parents=True)
+    assert not any((data / made_at).iterdir())
+    items = (data / made_at).rename(data / "items")
     for number in range(1000):
-        (data / str(number)).touch()
+        (items / str(number)).touch()
     (server,) = (
         process
         for process in psutil.process_iter(["cmdline"])
@@ -385,6 +389,21 @@ def test_repeated_listing_comes_from_the_kernel(node, data):
     sent_bytes = []
     for _ in range(2):
         before = server.io_counters().write_chars
-        assert len(list(data.iterdir())) == 1000
+        assert len(list(items.iterdir())) == 1000
         sent_bytes.append(server.io_counters().write_chars - before)
     assert sent_bytes[1] < sent_bytes[0] / 10
+
+
+def test_listing_of_a_moved_directory_names_its_new_parent(data):
+    def read_parent(path):
+        directory = os.open(path, os.O_RDONLY)
+        buffer = ctypes.create_string_buffer(2048)
+        while libc.getdents64(directory, buffer, len(buffer)):
+            parent = struct.unpack_from("<Q", buffer, 24)[0]  # The entry of "." has 24 bytes.
+        os.close(directory)
+        return parent
+
+    (data / "old/moved").mkdir(parents=True)
+    (data / "new").mkdir()
+    assert read_parent(data / "old/moved") == (data / "old").stat().st_ino
+    assert read_parent((data / "old/moved").rename(data / "new/moved")) == (data / "new").stat().st_ino
