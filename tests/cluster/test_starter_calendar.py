@@ -885,3 +885,9 @@ async def test_every_installed_package_is_imported(app: RecipeProcess, calendar:
     imported = re.findall(r"(?m)^import '(\w+)", app.log.read_text())
     unused = {*packages.values()} - {packages.get(module) for module in imported}
     assert unused == {"open-web-calendar"}, "the page serves two files of this package"
+
+
+async def test_a_phone_saves_a_series_whose_changed_date_repeats_its_rule(calendar: CalendarClient) -> None:
+    content, dates = UNUSUAL_FILES["copied-rule"]
+    assert (await calendar.send("PUT", "/group/calendar/1.ics", data=content))[0] == 201
+    assert await calendar.list_dates() == dates

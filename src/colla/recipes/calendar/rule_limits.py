@@ -12,6 +12,7 @@ from bisect import bisect_left, bisect_right
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice
+from typing import Any
 
 from dateutil import rrule
 from radicale import item as radicale_item
@@ -104,8 +105,11 @@ def _find_last_onset(rules, time, inc=False):
     return onsets[position - 1] if position else None
 
 
-def _find_open_time_range(calendar: object, tag: str) -> tuple[int, int]:
+def _find_open_time_range(calendar: Any, tag: str) -> tuple[int, int]:
     """Give an event whose rule ends early no end, so that the page names it in the months that it misses."""
+    # Some programs copy a series' rule to a changed date. Radicale would then overlook the series' own start.
+    if any({"recurrence-id", "rrule"} <= part.contents.keys() for part in calendar.components()):
+        return radicale_filter.TIMESTAMP_MIN, radicale_filter.TIMESTAMP_MAX
     try:
         with require_complete_rules():
             first_s, last_s = _find_time_range(calendar, tag)
