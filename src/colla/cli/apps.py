@@ -467,7 +467,7 @@ async def upgrade_apps(
             app, upgrade = await _find_upgrade(context, finder, service, grants)
             found.append(upgrade)
             if upgrade.changes and not check:
-                context.confirm(f"Upgrade {service.name}?", yes, f"{service.name} was not upgraded.")
+                context.confirm(f"Upgrade {service.name}?", yes, "It was not upgraded.")
                 await _deploy_app(
                     context,
                     app,

@@ -168,8 +168,8 @@ def _describe_lifetime(token: AccessTokenInfo) -> str:
 def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     token = response.token
     out.note(
-        f"The token for {token.name} can access {token.describe_scope()} on your "
-        f"behalf {_describe_lifetime(token)}. It is shown only once. Keep it secret."
+        f"The token for {token.name} can access {token.describe_scope()}. It works on your behalf "
+        f"{_describe_lifetime(token)}. It is shown only once. Keep it secret."
     )
     is_pairing = any(link.needs_root and link.link == response.link for link in response.links)
     if response.root and is_pairing:
