@@ -248,9 +248,8 @@ def _wait_for_possible_successors(
     silent = _list_silent(context, service, awaited, statuses)
     if not silent:
         unreadable = [node for node in awaited if node in statuses and statuses[node].is_unreadable]
-        text = (
-            f"its latest data may be on a disk that does not work ({format_node_names(context, unreadable)})"
-        )
+        fault = "is full" if all(map(context.disk_full, unreadable)) else "does not work"
+        text = f"its latest data may be on a disk that {fault} ({format_node_names(context, unreadable)})"
         return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX]) if unreadable else None
     names = format_node_names(context, silent)
     online = eligible_online_nodes(context, service.id)

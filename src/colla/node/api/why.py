@@ -11,7 +11,6 @@ from colla.core.node import Core
 from colla.core.services.discovery import ExplainService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
-from colla.core.services.state_causes import DisksFull
 from colla.core.volumes.requests import DescribeVolume
 from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url
@@ -135,7 +134,7 @@ def _make_no_master_error(
 ) -> CollaError:
     core = call.core
     state = core.services.user.get_state(service, now(), status)
-    if full and state.reason == DisksFull.reason:
+    if full and not core.context.dispatchers_for(service.id):
         text = " ".join([*(shortage.text for shortage in full), state.describe(core.display_name(service))])
         return CollaError("no_master", text, " ".join(shortage.advice for shortage in full))
     text = "The service has no master at the moment."
