@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, NoReturn, get_args
 
@@ -42,7 +43,7 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingCode
 from colla.model.findings import Finding, Fix, warn_about_service
-from colla.model.ids import NodeId, ServiceId, check_name
+from colla.model.ids import MemberId, NodeId, ServiceId, check_name
 from colla.model.own_login import find_own_login_obstacle, warn_about_setup
 from colla.model.service import (
     ALL_MEMBERS,
@@ -127,18 +128,17 @@ async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
 
 
 def list_possible_hosts(call: ApiContext) -> list[str]:
-    """Return the names of the other members who have an online node that contributes storage."""
+    """Return the names of the other members who have an online node that contributes storage, most first."""
     core = call.core
-    storing = [
-        core.membership.owner_of(entry.node)
-        for entry in filter(None, map(core.presence.entry, core.context.online_peers()))
-        if entry.announcement.contribution.has_agent(AgentKind.REPOSITORY)
-    ]
+    offered_bytes: Counter[MemberId | None] = Counter()
+    for entry in filter(None, map(core.presence.entry, core.context.online_peers())):
+        if (offer := entry.announcement.contribution).has_agent(AgentKind.REPOSITORY):
+            offered_bytes[core.membership.owner_of(entry.node)] += offer.disk_bytes
     me = core.context.require_member()
     return [
         member.name
-        for member in core.membership.members()
-        if member.id != me and member.id in storing and member.has_permission(Permission.OFFER)
+        for member in sorted(core.membership.members(), key=lambda member: -offered_bytes[member.id])
+        if member.id != me and offered_bytes[member.id] and member.has_permission(Permission.OFFER)
     ]
 
 

@@ -220,7 +220,8 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
         return found[0]
 
     def rank(entry: PresenceEntry) -> tuple[bool, int]:
-        return entry.announcement.stable, entry.announcement.contribution.disk_bytes
+        disk_bytes = entry.announcement.contribution.disk_bytes
+        return entry.announcement.stable and disk_bytes > 0, disk_bytes
 
     me = view.membership.member(view.context.require_member())
     storing = [entry for entry in online if me and not find_refusal(entry.announcement.contribution, me)]
