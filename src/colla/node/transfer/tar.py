@@ -120,33 +120,38 @@ class _TarWriter:
         self.files = 0
         self._headers = _TarHeaders(roots)
         self._file = file
-        self._start = self._end = 0
+        self._start = self._end = self._position = 0
         self._before_entry = (0, 0)
         """The values of `_end` and `files` before the latest entry."""
 
     def write(self, batch: Sequence[FileChange]) -> None:
         for change in batch:
             if isinstance(change, PageWrite):
-                self._file.seek(self._start + change.first_page * PAGE_BYTES)
-                self._file.write(change.data)
+                self._write_at(self._start + change.first_page * PAGE_BYTES, change.data)
                 continue
             if isinstance(change, PathDeletion):
                 self._end, self.files = self._before_entry
                 self._file.truncate(self._end)
                 continue
             self._before_entry = (self._end, self.files)
-            self._file.seek(self._end)
-            self._start = self._end + self._file.write(self._headers.encode(change))
+            self._start = self._write_at(self._end, self._headers.encode(change))
             self._end = self._start + change.content_bytes + -change.content_bytes % tarfile.BLOCKSIZE
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
                 METADATA_DIR,
                 *OWN_FILES,
             )
 
+    def _write_at(self, offset: int, data: bytes) -> int:
+        """Write `data`, and return where it ends. Padding is written out, because a seek costs two calls."""
+        if 0 <= offset - self._position < tarfile.BLOCKSIZE:
+            self._file.write(bytes(offset - self._position))
+        else:
+            self._file.seek(offset)
+        self._position = offset + self._file.write(data)
+        return self._position
+
     def finish(self) -> int:
-        self._file.seek(self._end)
-        self._file.write(bytes(2 * tarfile.BLOCKSIZE))
-        return self._file.tell()
+        return self._write_at(self._end, bytes(2 * tarfile.BLOCKSIZE))
 
 
 def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
@@ -281,7 +286,7 @@ async def _create_atomically(target: Path) -> AsyncIterator[IO[bytes]]:
         tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as directory,
     ):
         unfinished = Path(directory) / "archive"
-        with os.fdopen(create_private_file(unfinished), "wb") as file:
+        with os.fdopen(create_private_file(unfinished), "wb", BATCH_BYTES) as file:
             yield file
             await asyncio.to_thread(file.flush)
             await asyncio.to_thread(sync_file, file.fileno())

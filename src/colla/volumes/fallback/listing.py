@@ -33,7 +33,13 @@ async def take_in_steps[T](
     Raises:
         CollaError: As `VolumeReplica.run`.
     """
-    while step := await volume_replica.run(lambda: list(itertools.islice(items, count))):
+    reader = volume_replica.store.reader
+
+    def take() -> list[T]:
+        with reader.transaction():  # Otherwise each query takes the locks, which costs as much again.
+            return list(itertools.islice(items, count))
+
+    while step := await volume_replica.run(take):
         yield step
 
 

@@ -56,10 +56,19 @@ class ReadView:
         omitted = LongPaths()
         lost = LostFiles()
         plan = PathReader(self._store, self.version, omitted).plan(top, with_links=with_links)
-        while batch := await self.volume_replica.run(partial(_take_batch, plan)):
+        while batch := await self.volume_replica.run(partial(self._take_batch, plan)):
             for change in await (lost.load(batch, self._load) if withdraws_lost else self._load(batch)):
                 yield change
         await self.check_omitted(omitted, lost)
+
+    def _take_batch(self, plan: Iterator[FileEntry | PathSpan]) -> list[FileEntry | PathSpan]:
+        batch = []
+        size_bytes = 0
+        with self._store.reader.transaction():
+            while size_bytes < READ_BYTES and (step := next(plan, None)):
+                batch.append(step)
+                size_bytes += step.size_bytes if isinstance(step, PathSpan) else PAGE_BYTES
+        return batch
 
     async def _load(self, batch: Sequence[FileEntry | PathSpan]) -> Sequence[FileChange]:
         return await self.volume_replica.run(partial(self._reader.load, batch))
@@ -78,12 +87,3 @@ class ReadView:
             raise lost.build_error(error.message) if lost.paths else error
         if lost.paths:
             raise lost.build_error()
-
-
-def _take_batch(plan: Iterator[FileEntry | PathSpan]) -> list[FileEntry | PathSpan]:
-    batch = []
-    size_bytes = 0
-    while size_bytes < READ_BYTES and (step := next(plan, None)):
-        batch.append(step)
-        size_bytes += step.size_bytes if isinstance(step, PathSpan) else PAGE_BYTES
-    return batch

@@ -225,7 +225,8 @@ class PathReader:
 
     def load(self, planned: Iterable[FileEntry | PathSpan]) -> list[FileEntry | PageWrite]:
         """Return a part of a plan with verified data in place of its spans."""
-        return [self._load_span(step) if isinstance(step, PathSpan) else step for step in planned]
+        with self._reader.transaction():
+            return [self._load_span(step) if isinstance(step, PathSpan) else step for step in planned]
 
     def _load_span(self, span: PathSpan) -> PageWrite:
         data = self._reader.read(span.inode, span.first_page, span.size_bytes, self._number)
