@@ -47,16 +47,8 @@ SCALES = (1, 10)
 CONTRIBUTION = full_contribution(64.0, 16 << 30, 64 << 30, ("static", "process"))
 LISTINGS = (
     *("version", "status", "ls", "doctor", "df", "stats", "events", "node logs", "node ls", "member ls"),
-    *(
-        "group ls",
-        "group audit",
-        "app ls",
-        "object ls",
-        "object check",
-        "message ls",
-        "token ls",
-        "backup ls",
-    ),
+    *("group ls", "group audit", "app ls", "app upgrade --check", "object ls", "object check", "message ls"),
+    *("token ls", "backup ls", "backup hosted", "alert ls", "invite ls", "domain ls", "node environment ls"),
 )
 COMMAND_ROWS = (
     # A command and its baseline. They run in this order, in an empty directory beside `files` and `program`.
@@ -74,10 +66,21 @@ COMMAND_ROWS = (
     ("env set app{n} MODE=live", ""),
     ("secret set app{n} KEY --generate", ""),
     ("rollback app{n} --yes", ""),
+    ("service set app{n} --prefer attic", ""),
+    ("volume set app{n} --size 2G", ""),
+    ("job add app{n} list @yearly 'ls -R /data'", ""),
+    ("job run app{n} list", ""),
+    *((f"{words} ls app{{n}}", "") for words in ("env", "secret", "job")),
+    ("job rm app{n} list", ""),
+    ("token create phone{n} app{n}", ""),
+    ("token renew phone{n}", ""),
+    ("token revoke phone{n}", ""),
     ("exec app{n} -- ls -R /data", "ls -R data"),
     ("run app{n} -- ls -R /data", "ls -R data"),
     *((f"{words} app{{n}}", "") for words in ("why", "inspect", "logs", "volume inspect", "snapshot ls")),
-    ("backup enable app{n} --to backups --yes", "restic -r plain init && restic -r plain backup data"),
+    ("backup enable app{n} --to backups --yes", "restic -r plain init"),
+    # Enabling starts a backup in the background, so this waits for that one, and then makes another.
+    ("backup run app{n} --json", "restic -r plain backup data && restic -r plain backup data"),
     ("backup run app{n}", "restic -r plain backup data"),
     ("backup restore app{n} --name old{n}", "restic -r plain restore latest --target restored"),
     ("object put ../files album{n}", "cp -r ../files put && sync -f put"),
@@ -85,6 +88,8 @@ COMMAND_ROWS = (
     ("object rm album{n} --yes", ""),
     ("message send --all hello", ""),
     *((words, "") for words in LISTINGS),
+    ("backup disable app{n}", ""),
+    ("snapshot rm app{n}@first --yes", ""),
     ("rm old{n} --purge --yes", ""),
     ("rm app{n} --purge --yes", "rm -r data"),
 )
@@ -221,9 +226,13 @@ class WaitingBenchmark:
         if not added.start:
             await self._node.run_colla("app", "install", name, "--yes")
         url = (await connect_drive(self._node, name)).url
+        tenth = max(1, added.stop // 10)
         async with connect_wiki(url) as hosted, connect_wiki(plain_url) as plain:
             for app in (hosted, plain):
-                await self._time(name, "add the items", APP_FILLERS[name](app, added), app is plain)
+                await APP_FILLERS[name](app, added[:-tenth])
+                await self._time(
+                    name, "add the last tenth", APP_FILLERS[name](app, added[-tenth:]), app is plain
+                )
             for _ in range(self._rounds):
                 for row, action in APP_ROWS[name].items():
                     for app in (hosted, plain):
