@@ -957,9 +957,10 @@ class BackupService:
             if has_read_sample and not health.has_errors:
                 await repository.prune()
         except CollaError as error:
-            # A lock matters only if the run before this one has left its expired backups too.
+            # A lock or a host's sleep matters only if the run before this one has left its expired backups.
             overdue = schedule.select_expired_backups(list(own)[1:], plan.interval_s)
-            if overdue or error.code != "repository_locked":
+            is_passing = error.code == "repository_locked" or self.find_sleeping_host(plan.target.repository)
+            if overdue or not is_passing:
                 return replace(status, problem=f"{status.problem} Pruning failed. {error}".strip())
             log.info("pruning is left to a later backup: %s", error)
         return status
