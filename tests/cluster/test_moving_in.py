@@ -51,8 +51,8 @@ def write_project(project: Path) -> str:
     return hashlib.sha256(b"".join(contents)).hexdigest()
 
 
-def has_private_bytes(node: RealNode) -> bool:
-    return any(PRIVATE_BYTES in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
+def has_bytes(node: RealNode, content: bytes) -> bool:
+    return any(content in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
 
 
 @pytest.mark.nightly
@@ -107,5 +107,5 @@ async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> N
         (project / "colla.toml").write_text('volume.paths = ["albums"]\nrelease = "test -s albums/a"')
         assert "instance/server.key is not applied" in (await attic.run_colla("deploy", project)).output
         assert await fetch_front_page(attic, "diary") == digest
-        assert has_private_bytes(cellar) and not has_private_bytes(friend)
-        assert any(path.is_file() and APP.encode() in path.read_bytes() for path in friend.home.rglob("*"))
+        for content in (PRIVATE_BYTES, APP.encode()):
+            assert has_bytes(cellar, content) and not has_bytes(friend, content)
