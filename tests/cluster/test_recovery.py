@@ -131,8 +131,9 @@ def destroy(node: RealNode) -> None:
     shutil.rmtree(node.home)
 
 
+@pytest.mark.parametrize("starts_empty", [False, True])
 async def test_the_only_administrator_recovers_while_a_friends_node_survives(
-    nodes: dict[str, RealNode], tmp_path: Path
+    nodes: dict[str, RealNode], tmp_path: Path, starts_empty: bool
 ) -> None:
     desk, laptop, attic = nodes.values()
     old = tmp_path / "old.recovery"
@@ -164,13 +165,15 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
         assert "set-before-the-file" in shown and "set-after-the-file" in shown
         assert "Ask the member" not in (await laptop.run_colla("status", code=None)).text
         await browser.button("Restore wiki: Is down").wait_for()
-        # She forces a failover first, which starts the wiki empty, and that is backed up too.
-        await laptop.ask(lambda client: client.force_failover("wiki", "laptop"))
-        await eventually(lambda: request_rows(laptop, "wiki", "an-empty-wiki"))
-        await laptop.run_colla("backup", "run", "wiki")
-        await browser.button("Look again").click()
-        await browser.wait_for_text("From before a forced failover")
-        await browser.button("Restore wiki: Still exists").wait_for()
+        if starts_empty:
+            # She forces a failover first, and that is backed up too. Only her lost node had the program.
+            await laptop.ask(lambda client: client.force_failover("wiki", "laptop"))
+            await deploy_wiki(laptop, "wiki")
+            await eventually(lambda: request_rows(laptop, "wiki", "an-empty-wiki"))
+            await laptop.run_colla("backup", "run", "wiki")
+            await browser.button("Look again").click()
+            await browser.wait_for_text("From before a forced failover")
+            await browser.button("Restore wiki: Still exists").wait_for()
         await browser.tab.get_by_role("button", name="Restore wiki").first.click()
         await browser.wait_for_text("This replaces the current wiki")
         assert not await browser.button("Save a new recovery file").count()

@@ -402,7 +402,11 @@ class RolloutMonitor:
         for item in exited:
             if not item.node_specific:
                 raise self._build_start_error(item, why)
-        failed = {item.node for item in failures if item in exited or item.node in refusing}
+        # This very command may have supplied it, so the node gets one more attempt.
+        repeated = [
+            item for item in failures if item.node in refusing and item.age_s <= now - self._started_s
+        ]
+        failed = {item.node for item in (*exited, *repeated)}
         others = [line for line in why.nodes if line.node not in failed]
         for line in others:
             if self._on_preparing and line.code in ("preparing", "starting"):

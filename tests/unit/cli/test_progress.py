@@ -14,10 +14,11 @@ from typer.testing import Result
 
 from colla.api.objects import ObjectPutResponse, TransferInfo
 from colla.api.protocol import ApiError
-from colla.api.services import NodePlacementInfo, ServiceChangeResponse, WhyResponse
+from colla.api.services import NodePlacementInfo, ReplicaFailureInfo, ServiceChangeResponse, WhyResponse
 from colla.cli import command, deploy, output
 from colla.cli.output import CommandOutput
 from colla.client.client import Client
+from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from colla.model.service_state import ServiceState
 
@@ -108,6 +109,28 @@ async def test_what_a_replica_waited_for_is_replaced_once_it_starts(
         client.explain_placement.return_value = WhyResponse("blog", "nas", 1, 1, 0, (line,), ())
         await monitor.check()
         assert status.text == f"nas is {phase}, {detail}"
+
+
+async def test_a_node_that_lacked_the_files_before_a_deploy_may_try_again(
+    samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(command, "time", clock)
+    client = AsyncMock(Client)
+    report = samples.service()
+    monitor = command.RolloutMonitor(client, report, on_preparing=None, on_warning=None)
+
+    async def check(now_s: float, failed_s: float) -> None:
+        line = NodePlacementInfo("nas", "refused", "it is backing off", 0, "backing_off")
+        failure = ReplicaFailureInfo("nas", report.version, now_s - failed_s, "", "", "", code="node_failed")
+        why = WhyResponse("blog", "nas", 1, 1, 0, (line,), (), failures=(failure,))
+        client.explain_placement.return_value = why
+        clock.monotonic = lambda: now_s
+        await monitor.check()
+
+    await check(10.0, failed_s=-5.0)
+    with pytest.raises(CollaError, match="failed to start"):
+        await check(20.0, failed_s=15.0)
 
 
 @pytest.mark.parametrize(
