@@ -15,6 +15,7 @@ from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.client.client import Client
+from colla.core.contract.config import VolumeConfig
 from demo import wiki
 
 AT_HOME = replace(everything(("process",)), labels=(("site", "home"),))
@@ -96,6 +97,8 @@ async def test_the_status_stays_quiet_while_laptops_sleep(family: list[RealNode]
     await wait_for_warnings(desk)
     sofa.cut_power()
     await eventually(lambda: sees_nodes(desk, 1))
+    # A desktop that goes off together with a laptop must assume that the laptop has run the apps since.
+    await asyncio.sleep(2 * VolumeConfig().voter_timeout_s)
     await wait_for_warnings(desk)
     await desk.stop()
     await desk.up()
