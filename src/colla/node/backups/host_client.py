@@ -220,11 +220,11 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
         return found[0]
 
     def rank(entry: PresenceEntry) -> tuple[bool, int]:
-        disk_bytes = entry.announcement.contribution.disk_bytes
-        return entry.announcement.stable and disk_bytes > 0, disk_bytes
+        return entry.announcement.stable, entry.announcement.contribution.disk_bytes
 
     me = view.membership.member(view.context.require_member())
-    storing = [entry for entry in online if me and not find_refusal(entry.announcement.contribution, me)]
+    offers = ((entry, entry.announcement.contribution) for entry in online)
+    storing = [entry for entry, offer in offers if offer.disk_bytes and not find_refusal(offer, me)]
     if create and storing:
         return max(storing, key=rank).node
     text = (
