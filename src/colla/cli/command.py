@@ -414,7 +414,7 @@ class RolloutMonitor:
         if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
             self._last_viable_s = now
         elif (exited and not others) or (failed and now - self._last_viable_s >= REFUSAL_GRACE_S):
-            raise self._build_start_error((exited or failures)[0], why)
+            raise self._build_start_error((exited or repeated)[0], why)
         elif now - self._last_viable_s >= REFUSAL_GRACE_S:
             await self._check_capacity(why, now - self._last_viable_s)
 

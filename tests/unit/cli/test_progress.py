@@ -120,17 +120,20 @@ async def test_a_node_that_lacked_the_files_before_a_deploy_may_try_again(
     report = samples.service()
     monitor = command.RolloutMonitor(client, report, on_preparing=None, on_warning=None)
 
-    async def check(now_s: float, failed_s: float) -> None:
+    async def check(now_s: float, **failed_s: float) -> None:
         line = NodePlacementInfo("nas", "refused", "it is backing off", 0, "backing_off")
-        failure = ReplicaFailureInfo("nas", report.version, now_s - failed_s, "", "", "", code="node_failed")
-        why = WhyResponse("blog", "nas", 1, 1, 0, (line,), (), failures=(failure,))
+        failures = tuple(
+            ReplicaFailureInfo("nas", report.version, now_s - at_s, "", cause, "", code="node_failed")
+            for cause, at_s in failed_s.items()
+        )
+        why = WhyResponse("blog", "nas", 1, 1, 0, (line,), (), failures=failures)
         client.explain_placement.return_value = why
         clock.monotonic = lambda: now_s
         await monitor.check()
 
-    await check(10.0, failed_s=-5.0)
-    with pytest.raises(CollaError, match="failed to start"):
-        await check(20.0, failed_s=15.0)
+    await check(10.0, files=-5.0)
+    with pytest.raises(CollaError, match="failed to start: keys"):
+        await check(20.0, files=-5.0, keys=15.0)
 
 
 @pytest.mark.parametrize(
