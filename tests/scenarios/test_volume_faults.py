@@ -274,7 +274,10 @@ def test_two_nodes_die_and_return_in_every_order(writes: Consistency, dies: int,
     assert bool(wiki.confirming_nodes(2.0)) == (writes == "available" or dies == 1)
     pair[1 - dies].power_off()
     pair[returns].start()
-    if writes == "available":
+    if writes == "available" and returns == dies:
+        assert not wiki.confirming_nodes(75.0), "it lacks the writes of the node that ran last"
+        wiki.recover_without_loss()
+    elif writes == "available":
         wiki.expect_write_within(75.0)
         wiki.recover()
     else:
