@@ -959,8 +959,8 @@ class BackupService:
         except CollaError as error:
             # A lock or a host's sleep matters only if the run before this one has left its expired backups.
             overdue = schedule.select_expired_backups(list(own)[1:], plan.interval_s)
-            is_passing = error.code == "repository_locked" or self.find_sleeping_host(plan.target.repository)
-            if overdue or not is_passing:
+            may_wait = error.code == "repository_locked" or self.find_sleeping_host(plan.target.repository)
+            if overdue or not may_wait:
                 return replace(status, problem=f"{status.problem} Pruning failed. {error}".strip())
             log.info("pruning is left to a later backup: %s", error)
         return status
