@@ -15,7 +15,7 @@ _ANYWHERE: Final = r"\\.|`(?:\\.|[^`\\])*+`?|\$\{[^{}]*+\}|\$\("
 _TOKEN_IN_QUOTES: Final = re.compile(f"{_ANYWHERE}|.", re.DOTALL)
 _TOKEN: Final = re.compile(
     _ANYWHERE + r"|'[^']*+'?|(?P<comment>(?<![^\s;&|(])(?<!\\ )#[^\n]*+)"
-    r"|<<<|<<-?[ \t]*+(?P<marker>[^\s\d;&|<>()][^\s;&|<>()]*+)|.",
+    r"|<<<++|<<-?[ \t]*+(?P<marker>[^\s\d;&|<>()][^\s;&|<>()]*+)|.",
     re.DOTALL,
 )
 _PREFIXES: Final = ("if", "elif", "then", "else", "while", "until", "do", "{", "!")
