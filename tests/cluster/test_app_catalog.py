@@ -112,7 +112,8 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
 
     await eventually(advised, "why proposes a domain")
 
-    await attic.run_colla("app", "install", "pad", "--yes", "--env", "TITLE=Notes")
+    # The container `db` has written its page outside a volume.
+    await attic.run_colla("app", "install", "pad", "--yes", "--env", "TITLE=Notes", "--grant", "discard")
     both = await eventually(lambda: fetch_front_page(attic, "pad"), "the new version answers")
     assert f"Pad {password}" in both and f"Notes {password}" in both, "its data and its password stayed"
 
