@@ -112,6 +112,8 @@ async def test_primary_crash_loses_no_writes(tmp_path: Path, consistency: Consis
         death = await destroy_primary(cluster, 20, with_standbys=False)
         print(death)
         assert not death.lost_s
+        if consistency == "consistent":
+            assert not (await destroy_primary(cluster, 20, with_standbys=True)).lost_s
 
 
 @pytest.mark.parametrize("consistency", [pytest.param("consistent", marks=pytest.mark.extended), "available"])

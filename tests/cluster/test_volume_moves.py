@@ -1,7 +1,6 @@
-"""A wiki keeps its notes through an update, an agent crash, a node failure and a drain."""
+"""A wiki keeps its notes through an agent crash and a drain."""
 
 import os
-import shutil
 from pathlib import Path
 
 import msgspec
@@ -36,32 +35,6 @@ async def wait_until_serving(cluster: WikiCluster, but: str = "") -> tuple[RealN
     await cluster.wait_for_more_notes(10)
     assert not await cluster.find_lost_notes(node)
     return node, replica
-
-
-async def test_no_write_is_lost_across_update_crash_failover_and_drain(tmp_path: Path) -> None:
-    async with wiki_cluster(tmp_path, 3) as cluster, cluster.background_writes(cluster.nodes, 0.2):
-        await cluster.deploy_wiki(VolumeSpec())
-        _, replica = await wait_until_serving(cluster)
-
-        await cluster.deploy_wiki(VolumeSpec(), env={"VERSION": "2"})
-        primary, replica = await wait_until_serving(cluster, but=replica)
-
-        assert primary.process is not None
-        primary.process.kill()
-        primary.process.wait()
-        await primary.up()
-        await cluster.write_until_confirmed(primary)
-        primary, replica = await wait_until_serving(cluster)
-
-        primary.cut_power()
-        shutil.rmtree(primary.directory)
-        primary, replica = await wait_until_serving(cluster, but=replica)
-
-        await primary.ask(
-            lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
-        )
-        assert (await wait_until_serving(cluster, but=replica))[0] is not primary
-        assert not [node.name for node in cluster.nodes if "Traceback" in node.log_tail(10_000)]
 
 
 async def test_capture_resumes_after_crash_and_a_drain_moves_the_service(

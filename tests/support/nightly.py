@@ -186,7 +186,6 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_moving_in.py",
         "tests/cluster/test_nat.py",
         "tests/cluster/test_partition.py",
-        "tests/cluster/test_primary_loss.py",
         "tests/cluster/test_redeploy.py",
         "tests/cluster/test_resource_shares.py",
         "tests/cluster/test_restart_during_put.py",
