@@ -42,6 +42,8 @@ _OTHER_ARCHITECTURE: Final = re.compile(
     "no image found in|no match(ing manifest| for platform)|(match|provide) the specified platform",
     re.IGNORECASE,
 )
+_REBUILD_OPTIONS: Final = {"podman": [["--no-cache"]], "docker": [["--no-cache"], ["--no-cache", "--pull"]]}
+"""Docker 20.10 replaces a base of another platform only with `--pull`, which fails for a local base."""
 _HINTS: Final = (
     (
         "toomanyrequests|rate limit",
@@ -329,8 +331,10 @@ def _export_platform(
             if not failed and _export_if_present(engine, image, platform, directory, report):
                 return
         done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
-        if done.returncode and _NO_CONNECTION.search(done.stderr):
-            why = f"Its registry could not be asked: {done.stderr.strip()}"
+        if done.returncode and "single images" not in done.stderr:  # Podman shows only an index.
+            why = f"Its registry could not be asked: {done.stderr.strip().removesuffix('.')}."
+            if engine == "docker" and not _NO_CONNECTION.search(done.stderr):
+                why += " If Docker is older than version 23, upgrade it or install Podman."
             break
         why = "Its registry has none."
         if digest := _find_in_index(done.stdout, architecture):
@@ -450,12 +454,13 @@ def build_image(
         command += [f"--file={used}", str(context.absolute())]
         failed, output = _run(command, report)
         # An engine may take a cached step or a base image of another architecture, from an earlier deploy.
-        if not failed and "--platform=linux/" not in text:
-            built = _inspect_image(engine, image)
-            wanted = platform or f"linux/{_read_architecture(get_local_platform().partition('-')[2])}"
-            if built and not _matches_platform(built.platform, wanted):
-                afresh = ["--no-cache", *_format_option("platform", "" if platform else wanted)]
-                failed, output = _run([*command[:2], *afresh, *command[2:]], report)
+        wanted = platform or f"linux/{_read_architecture(get_local_platform().partition('-')[2])}"
+        for options in _REBUILD_OPTIONS[engine]:
+            built = None if failed or "--platform=linux/" in text else _inspect_image(engine, image)
+            if built is None or _matches_platform(built.platform, wanted):
+                break
+            afresh = [*options, *_format_option("platform", "" if platform else wanted)]
+            failed, output = _run([*command[:2], *afresh, *command[2:]], report)
         if failed:
             text = "\n  ".join([f"The build of {recipe} failed:", *output])
             raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")

@@ -65,6 +65,11 @@ def library(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     subprocess.run(["docker", "image", "prune", "--all", "--force"], check=True, capture_output=True)
 
 
+def reads_oci_indexes() -> bool:
+    version = subprocess.check_output([engine._engine(), "--version"], text=True)
+    return not version.startswith("Docker version 20.")
+
+
 def list_architectures(directory: Path) -> list[str]:
     """Return the architecture of the first image, and of each variant, which must be in its own directory."""
     variants = sorted((directory / IMAGE_VARIANTS).glob("*"))
@@ -77,19 +82,27 @@ def list_architectures(directory: Path) -> list[str]:
 def test_a_group_that_changes_its_computers_gets_their_images(
     library: str, tmp_path: Path, first: tuple[str, ...], later: tuple[str, ...], keeps_release: bool
 ) -> None:
+    name = f"{library}multiarch:{1 if reads_oci_indexes() else 'docker'}"
     digests: dict[str, str] = {}
     for number, group in enumerate((first, later, first)):
         puller = ImagePuller(digests if keeps_release else {}, print, upgrade=False)
-        assert puller.pull(f"{library}multiarch:1", directory := tmp_path / str(number), group) == []
-        assert list_architectures(directory) == [{PC: "amd64", PI: "arm64"}[name] for name in group]
+        assert puller.pull(name, directory := tmp_path / str(number), group) == []
+        assert list_architectures(directory) == [{PC: "amd64", PI: "arm64"}[one] for one in group]
         assert puller.digests and digests in ({}, puller.digests)
         digests = puller.digests
+
+
+def test_an_engine_that_cannot_read_the_index_is_blamed(library: str, tmp_path: Path) -> None:
+    warnings = ImagePuller({}, print, upgrade=False).pull(f"{library}multiarch:1", tmp_path / "a", (PC, PI))
+    advice = [] if reads_oci_indexes() else ["upgrade it or install Podman."]
+    assert [warning.rpartition(", ")[2] for warning in warnings] == advice
 
 
 def test_an_image_for_one_architecture_is_not_taken_for_another(library: str, tmp_path: Path) -> None:
     puller = ImagePuller({}, print, upgrade=False)
     (warning,) = puller.pull(f"{library}busybox:1", tmp_path / "both", (PI, PC))
     assert list_architectures(tmp_path / "both") == ["amd64"] and PI in warning
+    assert ("Its registry has none." in warning) == reads_oci_indexes()
     with raises_code("image_other_architecture"):
         puller.pull(f"{library}busybox:1", tmp_path / "one", (PI,))
 

@@ -161,6 +161,12 @@ IMAGES: dict[str, dict[str, Any]] = {
     "python": {"Cmd": ["python3"]},
 }  # fmt: skip
 MEDIA = "application/vnd.oci.image."
+DOCKER_TYPES = {
+    "index.v1+json": "distribution.manifest.list.v2+json",
+    "manifest.v1+json": "distribution.manifest.v2+json",
+    "config.v1+json": "container.image.v1+json",
+    "layer.v1.tar": "image.rootfs.diff.tar",
+}
 _BLOBS: dict[str, bytes | Path] = {}
 PUBLISHED: dict[str, bytes] = {}
 """The manifests of the images that tests have published, by name."""
@@ -228,20 +234,31 @@ def _build_manifest(parts: list[bytes | Path], settings: dict[str, Any], archite
         "history": [{"created": "2024-01-01T00:00:00Z"}] * len(layers),
     }
     config = _describe_blob(json.dumps(about).encode(), "config.v1+json")
-    return json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode()
+    head = {"schemaVersion": 2, "mediaType": f"{MEDIA}manifest.v1+json"}
+    return json.dumps(head | {"config": config, "layers": layers}).encode()
+
+
+def _use_docker_types(content: bytes) -> bytes:
+    for kind, docker_kind in DOCKER_TYPES.items():
+        content = content.replace(f"{MEDIA}{kind}".encode(), f"application/vnd.docker.{docker_kind}".encode())
+    return content
 
 
 @functools.cache
-def image_index() -> bytes:
-    """Return the index of the image `multiarch`, which is busybox under the labels of both architectures."""
+def image_index(tag: str) -> bytes:
+    """Return the index of the image `multiarch`, which is busybox under the labels of both architectures.
+
+    The tag `docker` has Docker's own media types, the only ones that its command reads before version 23.
+    """
+    convert = _use_docker_types if tag == "docker" else bytes
     entries = [
-        _describe_blob(manifest("busybox", architecture), "manifest.v1+json")
+        _describe_blob(convert(manifest("busybox", architecture)), "manifest.v1+json")
         | {"platform": {"os": "linux", "architecture": architecture}}
         for architecture in oci.ARCHITECTURES.values()
     ]
     content = json.dumps({"schemaVersion": 2, "mediaType": f"{MEDIA}index.v1+json", "manifests": entries})
-    _describe_blob(content.encode(), "index.v1+json")
-    return content.encode()
+    _describe_blob(index := convert(content.encode()), "index.v1+json")
+    return index
 
 
 class _RegistryHandler(BaseHTTPRequestHandler):
@@ -260,15 +277,16 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
                 blob = manifest(name)
             case ["library", "multiarch", "manifests", reference]:
-                blob = _BLOBS.get(reference) or image_index()
+                blob = _BLOBS.get(reference) or image_index(reference)
             case [_, _, "blobs", digest]:
                 blob = _BLOBS[digest]
             case [_, _, *_]:
                 status = 404
                 blob = b'{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}'
         self.send_response(status)
-        kind = "index" if isinstance(blob, bytes) and b'"manifests"' in blob[:200] else "manifest"
-        self.send_header("Content-Type", f"{MEDIA}{kind}.v1+json" if status == 200 else "application/json")
+        is_manifest = status == 200 and "/manifests/" in self.path
+        self.send_header("Content-Type", json.loads(blob)["mediaType"] if is_manifest else "application/json")
+        self.send_header("Docker-Distribution-API-Version", "registry/2.0")
         with _open_blob(blob) as file:
             self.send_header("Content-Length", str(file.seek(0, io.SEEK_END)))
             self.end_headers()
