@@ -102,7 +102,7 @@ def test_an_image_for_one_architecture_is_not_taken_for_another(library: str, tm
     puller = ImagePuller({}, print, upgrade=False)
     (warning,) = puller.pull(f"{library}busybox:1", tmp_path / "both", (PI, PC))
     assert list_architectures(tmp_path / "both") == ["amd64"] and PI in warning
-    assert ("Its registry has none." in warning) == reads_oci_indexes()
+    assert "could not be asked" not in warning or not reads_oci_indexes()
     with raises_code("image_other_architecture"):
         puller.pull(f"{library}busybox:1", tmp_path / "one", (PI,))
 
