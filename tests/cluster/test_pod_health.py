@@ -144,7 +144,7 @@ async def test_why_and_exec_reach_a_pod_that_is_not_ready(laptop: RealNode, tmp_
 
 async def test_an_update_may_not_break_a_container_that_worked(laptop: RealNode, tmp_path: Path) -> None:
     def write_version(mailer: str) -> Path:
-        web = container(SERVE, volumes=["/data"])
+        web = container(SERVE, volumes=["/www"])
         backup = container("exit 3", restart="no")
         return write_app(tmp_path / "shop", web=web, mailer=container(mailer), backup=backup)
 
