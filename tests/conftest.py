@@ -44,7 +44,7 @@ MARKERS = (
 PARALLEL_CLUSTER_FILES = tuple(
     f"tests/cluster/test_{name}.py"
     for name in (
-        *("partition", "nat", "port_mapping", "primary_loss", "survival", "membership", "byzantine_member"),
+        *("partition", "nat", "port_mapping", "survival", "membership", "byzantine_member"),
         *("messaging", "corruption", "objects", "resource_shares", "caller_identity", "https"),
     )
 )

@@ -332,10 +332,12 @@ def _export_platform(
                 return
         done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
         if done.returncode and "single images" not in done.stderr:  # Podman shows only an index.
-            why = f"Its registry could not be asked: {done.stderr.strip().removesuffix('.')}."
-            if engine == "docker" and not _NO_CONNECTION.search(done.stderr):
+            why = f"Its list of architectures cannot be read: {done.stderr.strip().removesuffix('.')}."
+            if _NO_CONNECTION.search(done.stderr):
+                break
+            if engine == "docker":
                 why += " If Docker is older than version 23, upgrade it or install Podman."
-            break
+            continue
         why = "Its registry has none."
         if digest := _find_in_index(done.stdout, architecture):
             report(f"Fetching {name} for {architecture}")
@@ -454,10 +456,15 @@ def build_image(
         command += [f"--file={used}", str(context.absolute())]
         failed, output = _run(command, report)
         # An engine may take a cached step or a base image of another architecture, from an earlier deploy.
-        wanted = platform or f"linux/{_read_architecture(get_local_platform().partition('-')[2])}"
-        for options in _REBUILD_OPTIONS[engine]:
-            built = None if failed or "--platform=linux/" in text else _inspect_image(engine, image)
-            if built is None or _matches_platform(built.platform, wanted):
+        native = f"linux/{_read_architecture(get_local_platform().partition('-')[2])}"
+        wanted = platform or native
+        for options in () if "--platform=linux/" in text else _REBUILD_OPTIONS[engine]:
+            if failed:
+                is_foreign = _matches_platform(native, wanted) and "exec format error" in " ".join(output)
+            else:
+                built = _inspect_image(engine, image)
+                is_foreign = built is not None and not _matches_platform(built.platform, wanted)
+            if not is_foreign:
                 break
             afresh = [*options, *_format_option("platform", "" if platform else wanted)]
             failed, output = _run([*command[:2], *afresh, *command[2:]], report)

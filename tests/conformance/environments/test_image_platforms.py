@@ -102,7 +102,7 @@ def test_an_image_for_one_architecture_is_not_taken_for_another(library: str, tm
     puller = ImagePuller({}, print, upgrade=False)
     (warning,) = puller.pull(f"{library}busybox:1", tmp_path / "both", (PI, PC))
     assert list_architectures(tmp_path / "both") == ["amd64"] and PI in warning
-    assert "could not be asked" not in warning or not reads_oci_indexes()
+    assert "cannot be read" not in warning or not reads_oci_indexes()
     with raises_code("image_other_architecture"):
         puller.pull(f"{library}busybox:1", tmp_path / "one", (PI,))
 
@@ -121,6 +121,24 @@ def test_a_build_is_staged_for_each_architecture(library: str, tmp_path: Path) -
     assert list_architectures(tmp_path / "foreign") == ["arm64"]
     assert build_variants("app", tmp_path / "native", (PC,), build) == []
     assert list_architectures(tmp_path / "native") == ["amd64"]
+
+
+@pytest.mark.parametrize("has_base", [False, True])
+def test_a_build_without_an_emulator_is_staged_for_this_computer(
+    library: str, tmp_path: Path, has_base: bool
+) -> None:
+    base = f"{library}multiarch:foreign"
+    context = oci.write_directory(tmp_path / "app", {"Dockerfile": f"FROM {base}\nRUN echo ran\n".encode()})
+    if has_base:
+        engine.refresh_image(base, print)
+
+    def build(directory: Path, wanted: str) -> None:
+        engine.build_image(context, directory, print, platform=wanted)
+
+    (warning,) = build_variants("app", tmp_path / "built", (PC, PI), build)
+    assert "needs emulation" in warning and list_architectures(tmp_path / "built") == ["amd64"]
+    tagged = engine._inspect_image(engine._engine(), base)
+    assert tagged is not None and tagged.platform == "linux/amd64"
 
 
 def test_an_image_that_is_built_again_under_its_name_is_deployed(library: str, tmp_path: Path) -> None:

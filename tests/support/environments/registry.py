@@ -186,6 +186,9 @@ def _describe_blob(blob: bytes | Path, kind: str) -> dict[str, Any]:
 def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
     if name == "busybox":
         return [oci.layer({})], {"Cmd": ["sh"], "Env": [PATH]}
+    if name == "foreign":
+        zeroed = oci.layer({}).replace(b"\x7fELF", bytes(4))
+        return [zeroed], {"Cmd": ["sh"], "Env": [PATH]}
     settings = {"Env": [PATH], "Entrypoint": [f"/{ENTRY}"]} | IMAGES[name]
     users = {"root": 0, "www-data": 33, name: 999}.items()
     files = settings.pop("files", {}) | {
@@ -249,10 +252,12 @@ def image_index(tag: str) -> bytes:
     """Return the index of the image `multiarch`, which is busybox under the labels of both architectures.
 
     The tag `docker` has Docker's own media types, the only ones that its command reads before version 23.
+    Under the tag `foreign`, no computer can run the program for arm64, as if it had no emulator.
     """
+    names = {"amd64": "busybox", "arm64": "foreign" if tag == "foreign" else "busybox"}
     convert = _use_docker_types if tag == "docker" else bytes
     entries = [
-        _describe_blob(convert(manifest("busybox", architecture)), "manifest.v1+json")
+        _describe_blob(convert(manifest(names[architecture], architecture)), "manifest.v1+json")
         | {"platform": {"os": "linux", "architecture": architecture}}
         for architecture in oci.ARCHITECTURES.values()
     ]
