@@ -54,6 +54,8 @@ def library(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         with registry(tmp_path) as redirected:
             for name, text in (oci.podman_settings(tmp_path / "podman") | redirected).items():
                 monkeypatch.setenv(name, text)
+            # Otherwise, root's Podman would add a bridge and firewall rules to this machine for a `RUN` step.
+            monkeypatch.setenv("BUILDAH_ISOLATION", "chroot")
             yield ""
         return
     daemon = request.getfixturevalue("daemon")
@@ -138,7 +140,7 @@ def test_a_build_without_an_emulator_is_staged_for_this_computer(
     (warning,) = build_variants("app", tmp_path / "built", (PC, PI), build)
     assert "needs emulation" in warning and list_architectures(tmp_path / "built") == ["amd64"]
     tagged = engine._inspect_image(engine._engine(), base)
-    assert tagged is not None and tagged.platform == "linux/amd64"
+    assert tagged is None or tagged.platform == "linux/amd64"  # BuildKit does not tag a base.
 
 
 def test_an_image_that_is_built_again_under_its_name_is_deployed(library: str, tmp_path: Path) -> None:
