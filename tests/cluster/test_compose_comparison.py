@@ -20,7 +20,7 @@ from support.cluster.container_cluster import ContainerCluster
 from support.environments import docker_daemon, oci
 from support.waiting import eventually
 
-from colla.model.pod_health import QUOTE_TAG
+from colla.model.pod_health import HEALTHY_TAG, QUOTE_TAG
 
 COMPOSE = next(Path(sys.prefix, "compose").glob("**/docker-compose"), None)
 PROBLEM = (
@@ -290,8 +290,8 @@ async def observe_colla(cluster: ContainerCluster, directory: Path, expected: Lo
         async with node.client() as client:
             is_alone = len((await client.get_service(name)).specification.containers) == 1
             async for line in client.stream_logs(name, follow=True):
-                if line.text.startswith(QUOTE_TAG):
-                    continue  # It repeats what a failed container has printed.
+                if line.text.startswith((QUOTE_TAG, HEALTHY_TAG)):
+                    continue  # These quote a failure for `colla why`, and withdraw the quote.
                 if line.text.startswith("[colla:"):
                     warnings.append(line.text.split()[0])
                 else:

@@ -185,4 +185,4 @@ async def test_a_slow_database_gets_its_time_and_a_dead_one_fails_the_replica(
 
     await eventually(is_replaced, "another replica serves")
     assert "The container db exited with code 5" in (await laptop.run_colla("why", "dead", code=None)).text
-    await laptop.run_colla("stop", "slow")
+    await laptop.run_colla("stop", "slow", "--yes")
