@@ -210,7 +210,9 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     assert "exited with code 1" in cause and "the database is missing" not in cause
 
     async def page_gives_the_reason() -> bool:
-        return "the database is missing" in (await get(await get_gateway(group[1]), Host="loop.localhost"))[1]
+        _, page = await get(await get_gateway(group[1]), Host="loop.localhost")
+        assert "the database is missing" not in page
+        return "exited with code 1" in page
 
     await eventually(page_gives_the_reason, "the gateway's page gives the reason")
 
