@@ -31,6 +31,7 @@ from support.volumes.capture_methods import CAN_MOUNT
 from support.volumes.sector_trials import Layout
 from support.waiting import LIMIT_S, eventually
 
+from colla.core.contract.config import VolumeConfig
 from colla.model.service import VolumeSpec
 from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
 from colla.volumes.replica.rebuild import salvage_store
@@ -192,6 +193,9 @@ class PhotoAlbum:
         ]
         signal_all(sleepers, signal.SIGSTOP)
         await eventually(lambda: sees_nodes(self.desktop, len(self.awake)), "the laptop is offline")
+        if sleepers:
+            # A desktop that goes off together with a laptop must assume that the latter ran the app since.
+            await asyncio.sleep(2 * VolumeConfig().voter_timeout_s)
         await self.upload()
         for node, name, photo in zip(self.awake, names, self.chance.sample(self.photos, 3), strict=False):
             self.damage(node, name, fault, photo)

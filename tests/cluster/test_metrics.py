@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -264,7 +265,7 @@ async def test_dashboard_shows_uptime_and_usage(tmp_path: Path) -> None:
             incidents = browser.tab.locator(".incidents")
             await incidents.get_by_text("It failed on attic: It exited with code 3").wait_for()
             await browser.tab.get_by_role("slider", name="Day").press("Home")
-            await browser.wait_for_text("h unknown")
+            await browser.tab.get_by_text(re.compile(r": (1 day|2\d hours) unknown")).wait_for()
             assert await browser.tab.locator(".uptime-bar .day-unknown").count() >= 88
             assert await browser.tab.locator(".uptime-bar .day-down").count() >= 1
             await browser.check_accessibility("uptime")
