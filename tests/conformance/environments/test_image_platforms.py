@@ -89,7 +89,7 @@ def test_a_group_that_changes_its_computers_gets_their_images(
     for number, group in enumerate((first, later, first)):
         puller = ImagePuller(digests if keeps_release else {}, print, upgrade=False)
         assert puller.pull(name, directory := tmp_path / str(number), group) == []
-        assert list_architectures(directory) == [{PC: "amd64", PI: "arm64"}[one] for one in group]
+        assert list_architectures(directory) == [{PC: "amd64", PI: "arm64"}[node] for node in group]
         assert puller.digests and digests in ({}, puller.digests)
         digests = puller.digests
 
