@@ -331,7 +331,8 @@ def _export_platform(
             if not failed and _export_if_present(engine, image, platform, directory, report):
                 return
         done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
-        if done.returncode and "single images" not in done.stderr:  # Podman shows only an index.
+        # Podman also fails for an image that has no index, and therefore only one architecture.
+        if done.returncode and "single images" not in done.stderr:
             why = f"Its list of architectures cannot be read: {done.stderr.strip().removesuffix('.')}."
             if _NO_CONNECTION.search(done.stderr):
                 break
